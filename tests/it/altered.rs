@@ -205,8 +205,9 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     // The server sends this transaction, but the catalog shows the old name until its commit has ended.
     let rename = "begin; alter table t rename v to u; insert into t values (4, 'd'); commit";
     let mut renames = source.psql().args(["-c", "set synchronous_commit = on", "-c", rename]).spawn().unwrap();
-    let looks = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' or state <> 'idle' \
-        and query like '%AccessExclusiveLock%' and pid <> pg_backend_pid()";
+    // An idle session shows its last statement. That is the look at the locks only while driftless waits.
+    let looks = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' \
+        or query like '%where relation = $1 and mode = %' and pid <> pg_backend_pid()";
     site.wait("driftless waits for the commit", PATIENCE, || source.run(looks) == "2");
     source.run("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'");
     assert!(renames.wait().unwrap().success());
