@@ -447,6 +447,8 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
     assert_eq!(record.checkpoint.get(&partition()), &Position::at("00000002"));
     let error = old.commit(commit(3, vec![put(&table, &[Some("1"), Some("zombie")])])).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
+    let owner = "select count(*) from pg_stat_activity join driftless.lane on backend_pid = pid";
+    assert_eq!(server.psql(&database, owner), "1", "the old owner must not end the session of the new one");
     new.commit(commit(3, vec![put(&table, &[Some("2"), Some("new")])])).await.unwrap();
     assert_eq!(server.psql(&database, "select * from t order by id"), "1|still\n2|new");
 }

@@ -114,7 +114,9 @@ async fn take(session: &Session, layout: Layout, claim: &Claim) -> Result<(LaneR
         let found = standing(client, claim, false).await.map_err(broken)?;
         admit(claim, found.as_ref())?;
         // Do this before taking the lock: the previous owner may hold it in a transaction that never ends.
-        expel(client, stream, Some(lane)).await?;
+        if let Some(found) = found {
+            expel(client, stream, Some((lane, found.epoch))).await?;
+        }
         client.batch_execute(BEGIN).await.map_err(broken)?;
         let taken = locked(session, layout, claim).await;
         let end = if matches!(taken, Ok(Some(_))) { "commit" } else { "rollback" };
@@ -163,7 +165,7 @@ async fn locked(session: &Session, layout: Layout, claim: &Claim) -> Result<Opti
     let found = found.ok_or_else(|| Error::bug("claim: the lane's row is missing right after it was created"))?;
     if found.backend.is_some() {
         // The previous owner may have opened a new session after the first call of `expel`.
-        expel(client, stream, Some(lane)).await?;
+        expel(client, stream, Some((lane, found.epoch))).await?;
     }
     let (epoch, number) = (ledger::whole(found.epoch + 1)?, ledger::whole(found.number)?);
     let own = record.as_ref().and_then(|record| record.lanes.get(usize::from(claim.lane)));

@@ -25,10 +25,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Ends the sessions that hold the lane's lock. Also ends the recorded session, because earlier releases take no lock.
-/// Skips sessions that this role may not end.
+/// Skips sessions that this role may not end. Ends none if a lane's epoch is above `$3`.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \
+    and not exists (select from driftless.lane where stream = $1::text and lane = $2::int and epoch > $3::bigint) \
     and (a.pid in (select pid from pg_locks where locktype = 'advisory' and objsubid = 2 and granted \
             and database = (select oid from pg_database where datname = current_database()) \
             and classid = hashtext('driftless lane ' || $1::text)::oid and ($2::int is null or objid = $2::int::oid)) \
@@ -48,19 +49,20 @@ const RECORD: &str = "\
         backend_start = (select backend_start from pg_stat_activity where pid = pg_backend_pid()) \
     where stream = $1::text and lane = $2::int and epoch = $3 and open returning number";
 
-/// Ends the sessions that write for `lane`, or for all lanes of the stream if `lane` is `None`. Waits until they are
-/// gone.
+/// Ends the sessions that write for a lane, and waits until they are gone. `lane` has its number, and the last epoch
+/// that the caller knows: the owner of a later epoch is left alone. If it is `None`, ends the sessions of all lanes.
 ///
 /// # Errors
 /// Transient if a session does not end in time.
-pub async fn expel(client: &Client, stream: &str, lane: Option<i32>) -> Result<()> {
+pub async fn expel(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
+    let (lane, epoch) = lane.unzip();
     let attempt = || format!("end the previous owner's session of stream {stream}");
     let broken = |error| translate(&error, attempt());
     let end = async {
         loop {
             // Within a transaction, the server would return the same list of sessions each time.
             client.batch_execute("select pg_stat_clear_snapshot()").await.map_err(broken)?;
-            let left = client.query(END, &[&stream, &lane]).await.map_err(broken)?;
+            let left = client.query(END, &[&stream, &lane, &epoch]).await.map_err(broken)?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -80,7 +82,7 @@ pub async fn expel(client: &Client, stream: &str, lane: Option<i32>) -> Result<(
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
 /// that lagged; the stream then continues from what that replica has.
 pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
-    expel(client, stream, Some(lane)).await?;
+    expel(client, stream, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of stream {stream}"));
     let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&stream, &lane, &epoch]).await.map_err(broken)?;
     let number = row.as_ref().map(number).transpose()?;
