@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::error::Result;
-use crate::model::{Item, Micros, Row};
+use crate::model::{Event, Item, Micros, Row, Table};
 
 /// An expiry that is later than every real one: the year 2191, in microseconds since 1970. In nanoseconds, it still
 /// fits into 64 bits.
@@ -35,6 +35,8 @@ pub enum LeftOut {
     Empty,
     /// The item or its key is larger than the sink takes.
     TooLarge,
+    /// The row is no valid audit event, or the sink would refuse one of its values.
+    Malformed,
 }
 
 /// The size in bytes of the largest item that a sink takes, as far as it is known. All clones share one number.
@@ -127,6 +129,24 @@ pub trait Bodies: Send + Sync {
     /// Appends the row's body to `out` with another key or another value, if these are given. Everything else stays,
     /// also the holes of a patch. If the body would not change, appends nothing and returns false.
     fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool>;
+}
+
+/// Reads and writes Teleport's audit events as one backend stores them.
+pub trait Events: Send + Sync {
+    /// Returns the table of events as Teleport creates it.
+    fn table(&self) -> &Arc<Table>;
+
+    /// Fails unless `table` can be Teleport's table of events.
+    fn refuse_other(&self, table: &Table) -> Result<()>;
+
+    /// Returns whether the event in `row` has the type `kind`. Cheaper than [`Events::decode`].
+    fn has_kind(&self, row: Row<'_>, kind: &str) -> bool;
+
+    /// Returns the event in `row`, or `None` if the row is no valid event.
+    fn decode(&self, row: Row<'_>) -> Option<Event>;
+
+    /// Returns the key and the body of `event` in [`Events::table`], or why the backend cannot hold the event.
+    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut>;
 }
 
 /// Compares two key-value items, for converters. Rounds both expiries up to `unit` nanoseconds. Compares revisions only

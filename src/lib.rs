@@ -1,6 +1,7 @@
 //! driftless keeps a second copy of a Teleport cluster's backend, or of any DynamoDB table, etcd keys or PostgreSQL
 //! tables, and never lets it drift.
 
+pub mod audit;
 pub mod backends;
 pub mod backoff;
 pub mod cli;

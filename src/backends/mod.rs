@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use self::converters::Codec;
 use self::endpoint::{Settings, Side};
-use crate::convert::{Converter, Largest};
+use crate::convert::{Converter, Events, Largest};
 use crate::error::{Error, Result};
 use crate::model::Backend;
 use crate::yaml::Section;
@@ -49,6 +49,9 @@ pub(crate) const IS_WHOLE: bool =
 /// Creates a converter for `layout: raw`. The argument is the size of the largest item that the destination takes.
 pub(crate) type RawConverter = fn(&Largest) -> Arc<dyn Converter>;
 
+/// Creates the codec for `layout: audit`.
+pub(crate) type EventCodec = fn() -> Result<Arc<dyn Events>>;
+
 /// How other code reaches a backend.
 pub(crate) struct Registration {
     /// The backend's name, which is also its `type` in the configuration.
@@ -62,6 +65,8 @@ pub(crate) struct Registration {
     pub codec: fn(&Largest) -> Result<Arc<dyn Codec>>,
     /// Creates the converter for `layout: raw`; `None` if this backend does not support that layout.
     pub raw: Option<RawConverter>,
+    /// Creates the codec for `layout: audit`; `None` if Teleport stores no audit events in this backend.
+    pub events: Option<EventCodec>,
 }
 
 impl Registration {

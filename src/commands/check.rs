@@ -241,7 +241,9 @@ impl Findings {
         if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
             return;
         }
-        let what = "holds data: `run` overwrites what differs from the source, and removes what the source lacks";
+        let extra = if pipeline.is_audit { "keeps" } else { "removes" };
+        let what =
+            format!("holds data: `run` overwrites what differs from the source, and {extra} what the source lacks");
         self.add("dst", Level::Note, format!("{} {what}", sink.describe()), "");
     }
 

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use crate::backends::converters::{bodies, converter};
+use crate::audit;
+use crate::audit::conversion::Conversion;
+use crate::backends::converters::{bodies, converter, events};
 use crate::backends::endpoint::{Endpoint, MIRRORED, Side, Wanted};
 use crate::commands::local::Local;
 use crate::commands::opposite;
@@ -48,6 +50,8 @@ pub struct Route {
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
+    /// The wrapper of the source, if the pipeline copies audit events.
+    audit: Option<Arc<audit::source::Edge>>,
 }
 
 impl Route {
@@ -74,24 +78,47 @@ impl Route {
         source.source = followed.map(through).transpose()?;
         let whole_source = source.store.clone();
         let source_as_sink = Some(open_as_sink(config, pipeline).map_err(|error| named(error, config, pipeline))?);
-        let route = Self { whole_source, source_as_sink, ..Self::between(config, pipeline, source)? };
+        let conversion = conversion(pipeline)?;
+        let route = Self::converted(config, pipeline, source, conversion.clone())?;
+        let mut route = Self { whole_source, source_as_sink, ..route };
+        if pipeline.is_audit {
+            route.wrap_audit(conversion)?;
+        }
         if let (Some(sink), Some(store)) = (&route.sink.sink, &route.source.followed) {
             sink.attach_source(store);
         }
         Ok(route)
     }
 
-    /// Opens a route from `source` to the pipeline's destination.
+    /// Opens a route from `source`, a past state, to the pipeline's destination.
     ///
     /// # Errors
-    /// Those of [`Route::open`].
-    pub fn between(config: &Config, pipeline: &Pipeline, mut source: Endpoint) -> Result<Self> {
+    /// Those of [`Route::open`]. Config for audit events between two backends.
+    pub fn between(config: &Config, pipeline: &Pipeline, source: Endpoint) -> Result<Self> {
+        if conversion(pipeline)?.is_some() {
+            return Err(Error::config(format!(
+                "read the past of {}: driftless cannot convert past audit events; use a destination of type {}",
+                pipeline.name, source.backend
+            )));
+        }
+        Self::converted(config, pipeline, source, None)
+    }
+
+    fn converted(
+        config: &Config,
+        pipeline: &Pipeline,
+        mut source: Endpoint,
+        conversion: Option<Arc<Conversion>>,
+    ) -> Result<Self> {
         let mut sink = open(config, pipeline, Side::Sink).map_err(|error| named(error, config, pipeline))?;
         let whole_sink = sink.store.clone();
         filter(pipeline, &mut source, &mut sink).map_err(|error| named(error, config, pipeline))?;
         Ok(Self {
             stream: StreamId::new(pipeline.name.as_str()),
-            converter: converter(source.backend, sink.backend, source.layout, &sink.largest())?,
+            converter: match conversion {
+                Some(conversion) => conversion,
+                None => converter(source.backend, sink.backend, source.layout, &sink.largest())?,
+            },
             scope: scope(pipeline),
             keeps_lanes: pipeline.lanes == Lanes::Auto,
             local: Local::new(&config.state_dir, &pipeline.name),
@@ -102,7 +129,35 @@ impl Route {
             whole_sink,
             overwrites: config.overwrite_live_cluster,
             refreshes: pipeline.rules.profile == Some(Profile::TestCluster),
+            audit: None,
         })
+    }
+
+    /// Puts the wrappers of an audit pipeline around both sides.
+    fn wrap_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
+        let (source, sink) = (&mut self.source, &mut self.sink);
+        let table = conversion.as_ref().map(|conversion| conversion.sink.table());
+        if let Some(table) = table {
+            sink.sink = sink.sink.take().map(|sink| audit::sink::sink(sink, table));
+        }
+        for store in [&mut sink.store, &mut sink.followed] {
+            *store = store.take().map(|store| audit::sink::store(store, table));
+        }
+        let edge = audit::source::Edge::new(events(source.backend)?, conversion);
+        source.source = source.source.take().map(|source| edge.source(source));
+        for store in [&mut source.store, &mut source.followed] {
+            *store = store.take().map(|store| edge.store(store));
+        }
+        self.audit = Some(edge);
+        Ok(())
+    }
+
+    /// Calls `announce` with the session id of each `session.upload` event in the tail, before the engine gets the
+    /// event. After a restart, it may announce an event again. Does nothing unless the pipeline copies audit events.
+    pub fn announce_to(&mut self, announce: Arc<dyn Fn(&str) + Send + Sync>) {
+        if let Some(edge) = &self.audit {
+            edge.announce_to(announce);
+        }
     }
 }
 
@@ -216,6 +271,16 @@ impl Route {
         }
         Ok(())
     }
+}
+
+/// Returns the conversion of a pipeline that copies audit events between two backends.
+fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
+    let (source, sink) = (pipeline.src.backend(), pipeline.dst.backend());
+    if !pipeline.is_audit || source == sink {
+        return Ok(None);
+    }
+    let retention = pipeline.dst.audit_retention();
+    Ok(Some(Arc::new(Conversion { source: events(source)?, sink: events(sink)?, retention })))
 }
 
 /// Puts the stream's filter around both sides. The route then shows the source as the filter changes it, and only those

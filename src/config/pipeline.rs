@@ -20,6 +20,8 @@ pub struct Pipeline {
     pub src: Arc<dyn Settings>,
     /// The destination.
     pub dst: Arc<dyn Settings>,
+    /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.
+    pub is_audit: bool,
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub shares: Vec<String>,
     /// Number of concurrent requests during the first copy, at least 1.
@@ -137,7 +139,8 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
         manage: manage(section)?,
         lanes,
         lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(5)),
-        rules: rules::read(section, src.layout())?,
+        rules: rules::read(section, &*src)?,
+        is_audit: src.is_audit(),
         shares: Vec::new(),
         src,
         dst,
@@ -145,7 +148,8 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
 }
 
 fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
-    format!("{}-to-{}", src.backend(), dst.backend())
+    let audit = if src.is_audit() { "audit-" } else { "" };
+    format!("{audit}{}-to-{}", src.backend(), dst.backend())
 }
 
 impl Pipeline {
@@ -168,10 +172,10 @@ fn valid_name(name: &str) -> Result<(), String> {
 }
 
 fn together(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Result<()> {
-    if src.layout() != dst.layout() {
+    if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
-    if src.layout() == Layout::Raw && src.backend() != dst.backend() {
+    if src.layout() == Layout::Raw && !src.is_audit() && src.backend() != dst.backend() {
         let what = format!(
             "are of different types ({} and {}), but `layout: raw` copies only between two of the same type; leave \
              `layout` out to copy Teleport's items",

@@ -1,5 +1,6 @@
 //! Reads the keys of a pipeline's filter.
 
+use crate::backends::endpoint::Settings;
 use crate::error::Result;
 use crate::filter::classes::Class;
 use crate::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
@@ -7,12 +8,15 @@ use crate::model::Layout;
 use crate::yaml::Section;
 use crate::yaml::section::Scalar;
 
-/// Reads the rules of a pipeline's filter. `layout` is how the source stores its items.
-pub(super) fn read(section: &Section<'_>, layout: Layout) -> Result<Rules> {
-    if layout == Layout::Raw
+/// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
+pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
+    if src.layout() == Layout::Raw
         && let Some(key) =
             ["exclude", "include", "drop", "profile", "rename", "replace"].into_iter().find(|key| section.says(key))
     {
+        if src.is_audit() {
+            return Err(section.wrong(key, "works only with Teleport's keys; `layout: audit` copies every event"));
+        }
         let what = "works only with Teleport's keys, not with `layout: raw`; choose what to copy with `tables` \
                     (etcd: `prefix`, dynamodb: `table_name`)";
         return Err(section.wrong(key, what));

@@ -18,9 +18,10 @@ pub struct LaneReport {
     status: Shared,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
-    /// Numbers of items that were left out: those with an empty value, and those that are too large.
+    /// Numbers of items that were left out: those with an empty value, too large ones, and malformed ones.
     empty: u32,
     too_large: u32,
+    malformed: u32,
     // Keep the handles of the metrics: looking them up for each commit would cost more than all other accounting.
     changes: Counter,
     commits: Counter,
@@ -39,6 +40,7 @@ impl LaneReport {
             is_refused: false,
             empty: 0,
             too_large: 0,
+            malformed: 0,
             changes: counter!(names::CHANGES, "stream" => stream.clone()),
             commits: counter!(names::COMMITS, "stream" => stream.clone()),
             bytes: counter!(names::BYTES, "stream" => stream.clone()),
@@ -75,9 +77,10 @@ impl LaneReport {
             let (label, what, count) = match why {
                 LeftOut::Empty => ("empty", "the destination cannot hold an empty value", &mut self.empty),
                 LeftOut::TooLarge => ("too_large", "it is larger than the destination takes", &mut self.too_large),
+                LeftOut::Malformed => ("malformed", "it is no valid audit event", &mut self.malformed),
             };
             // Log only the first item without a value, because a cluster may have many.
-            let is_told = *count == 0 || (*why == LeftOut::TooLarge && is_named(*count));
+            let is_told = *count == 0 || (*why != LeftOut::Empty && is_named(*count));
             *count = count.saturating_add(1);
             self.status.update(|status| status.left_out += 1);
             telemetry::unstorable(&self.stream, label, (item, what), is_told);

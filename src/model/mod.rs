@@ -5,6 +5,7 @@ mod batch;
 mod changes;
 mod checkpoint;
 mod claim;
+mod event;
 mod finding;
 mod item;
 mod loopback;
@@ -18,6 +19,7 @@ pub use batch::{Batch, Buffers, Change, Draft, Edit, Home, Mark, Op, Row, Steps,
 pub use changes::{Changes, Commit};
 pub use checkpoint::Checkpoint;
 pub use claim::{Claim, LaneRecord, Owner, Pulse, Scope, StreamId, StreamRecord};
+pub use event::Event;
 pub use finding::{Finding, Level, Unseen};
 pub use item::{Item, Micros};
 pub use loopback::is_loopback;

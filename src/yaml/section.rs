@@ -250,9 +250,18 @@ impl<'a> Section<'a> {
         found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
     }
 
-    /// Reads the key `layout`.
+    /// Reads the key `layout` of a backend that holds no audit events.
     pub(crate) fn layout(&self) -> Result<Layout> {
-        Ok(self.choice("layout", &[("teleport", Layout::Teleport), ("raw", Layout::Raw)])?.unwrap_or_default())
+        let what = "can be `audit` only for dynamodb and postgresql; Teleport stores no audit events in this type";
+        let (layout, is_audit) = self.layout_or_audit()?;
+        if is_audit { Err(self.wrong("layout", what)) } else { Ok(layout) }
+    }
+
+    /// Reads the key `layout`. Also returns whether it is `audit`, which backends treat as a raw table.
+    pub(crate) fn layout_or_audit(&self) -> Result<(Layout, bool)> {
+        let words =
+            [("teleport", (Layout::Teleport, false)), ("raw", (Layout::Raw, false)), ("audit", (Layout::Raw, true))];
+        Ok(self.choice("layout", &words)?.unwrap_or_default())
     }
 
     /// Reads a list of texts. A single text counts as a list of one.

@@ -37,6 +37,7 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         "backends" => [CONTRACTS, &["backends::conditional", "backends::tail", "telemetry", "tls", "yaml"]].concat(),
         "journal" => [CONTRACTS, &["journal", "telemetry"]].concat(),
         "filter" => [CONTRACTS, &["filter", "telemetry"]].concat(),
+        "audit" => [CONTRACTS, &["audit"]].concat(),
         "listen" => vec!["listen"],
         "tls" => vec!["error"],
         // The configuration knows which rules a filter can have, but not how the filter applies them.
@@ -55,7 +56,7 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         "commands" => [
             CONTRACTS,
             &["commands", "engine", "filter", "backends::endpoint", "backends::converters", "journal", "config"],
-            &["telemetry", "yaml"],
+            &["audit", "telemetry", "yaml"],
         ]
         .concat(),
         "cli" => return None,
@@ -243,6 +244,7 @@ fn is_pure(path: &str) -> bool {
         "standby.rs",
     ];
     const BACKENDS: &[&str] = &[
+        "audit.rs",
         "wire.rs",
         "shape.rs",
         "rowcodec.rs",
@@ -267,6 +269,7 @@ fn is_pure(path: &str) -> bool {
     path.starts_with("src/model/")
         || path == "src/convert.rs"
         || path == "src/ledger.rs"
+        || path == "src/audit/conversion.rs"
         || (path.starts_with("src/filter/") && name != "edge.rs")
         || (path.starts_with("simulator/src/") && !["main.rs", "server.rs"].contains(&name))
         || path.strip_prefix("src/engine/").is_some_and(|name| ENGINE.contains(&name))

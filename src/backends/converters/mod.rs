@@ -21,7 +21,7 @@ mod tests;
 use std::sync::Arc;
 
 use crate::backends::Registration;
-use crate::convert::{Bodies, Converter, Heartbeat, Largest, LeftOut, Verdict, same_item};
+use crate::convert::{Bodies, Converter, Events, Heartbeat, Largest, LeftOut, Verdict, same_item};
 use crate::error::{Error, Result};
 use crate::model::{Backend, Item, Layout, Micros, Row};
 
@@ -65,6 +65,15 @@ pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Large
 /// Bug if the backend is not registered.
 pub fn bodies(backend: Backend) -> Result<Arc<dyn Bodies>> {
     Ok((Registration::of(backend)?.codec)(&Largest::default())?)
+}
+
+/// Returns the functions that read and write Teleport's audit events in the rows of `backend`.
+///
+/// # Errors
+/// Bug if the backend holds no audit events.
+pub fn events(backend: Backend) -> Result<Arc<dyn Events>> {
+    let codec = Registration::of(backend)?.events;
+    codec.ok_or_else(|| Error::bug(format!("read audit events: {backend} holds none")))?()
 }
 
 /// Encodes and decodes Teleport's items as one backend stores them.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `settings`, `options` | reads the configuration; the options of one table |
 //! | `number`, `body` | one text for each number, one encoding for each item; pure |
-//! | `item` | Teleport's item in a body; pure |
+//! | `item`, `audit` | Teleport's item in a body; Teleport's audit event in an item; pure |
 //! | `layout`, `shape` | converts keys; describes a table so that another one like it can be created; pure |
 //! | `fault` | translates every error of the client |
 //! | `connect`, `way`, `pace` | region, credentials, the client; where requests go; their rate limit |
@@ -18,6 +18,7 @@
 //!
 //! driftless only reads a source, except that `manage.stream` lets it switch on the table's stream.
 
+mod audit;
 pub mod body;
 mod change;
 pub mod check;
@@ -70,4 +71,5 @@ pub(super) const REGISTRATION: Registration = Registration {
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::Dynamodb)),
     raw: Some(|_| Arc::new(convert::Raw::default())),
+    events: Some(|| Ok(Arc::new(audit::AuditTable::new()?))),
 };

@@ -62,6 +62,10 @@ pub struct Options {
     pub table: String,
     /// How the table stores items.
     pub layout: Layout,
+    /// Whether the table holds Teleport's audit events. Then `layout` is raw.
+    pub is_audit: bool,
+    /// How long the table keeps an audit event from another backend; `None` for no limit.
+    pub retention: Option<Duration>,
     /// The name of the checkpoint table. driftless creates it only at a destination.
     pub checkpoints: String,
     /// The region. `None`: that of the environment, the profile or the machine.
@@ -102,6 +106,8 @@ impl Options {
             role,
             table: table.to_owned(),
             layout: Layout::Teleport,
+            is_audit: false,
+            retention: None,
             checkpoints: format!("{table}_driftless"),
             region: None,
             endpoint: None,

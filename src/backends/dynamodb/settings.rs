@@ -4,6 +4,7 @@
 //! crosses a network unencrypted unless `insecure` is set.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -14,14 +15,22 @@ use crate::error::{Error, Result};
 use crate::model::{Backend, Layout, is_loopback};
 use crate::yaml::Section;
 
+/// Teleport's default for `audit_retention_period`.
+const RETENTION: Duration = Duration::from_secs(365 * 86_400);
+
 pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
     let mut options = Options::new("", Role::Source, &table_name(&keys)?);
-    options.layout = keys.layout()?;
+    (options.layout, options.is_audit) = keys.layout_or_audit()?;
+    if options.is_audit {
+        // Like Teleport, treat 0s as no limit.
+        let period = keys.duration("audit_retention_period")?.unwrap_or(RETENTION);
+        options.retention = (!period.is_zero()).then_some(period);
+    }
     options.insecure = keys.truth("insecure")?.unwrap_or(false);
     let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
-    let (least_read, least_write) = auto_scaling(&keys, options.layout)?;
+    let (least_read, least_write) = auto_scaling(&keys, &options)?;
     options.region = some("region")?;
     options.endpoint = address(&keys, "endpoint", options.insecure)?;
     options.streams_endpoint = address(&keys, "streams_endpoint", options.insecure)?;
@@ -72,6 +81,21 @@ impl Settings for Options {
 
     fn layout(&self) -> Layout {
         self.layout
+    }
+
+    fn is_audit(&self) -> bool {
+        self.is_audit
+    }
+
+    fn audit_retention(&self) -> Option<Duration> {
+        self.retention
+    }
+
+    fn audit_uri(&self) -> Option<String> {
+        let keys = [("region", &self.region), ("endpoint", &self.endpoint)];
+        let query: Vec<_> = keys.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?))).collect();
+        let mark = if query.is_empty() { "" } else { "?" };
+        self.is_audit.then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
@@ -153,7 +177,7 @@ fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Opti
 }
 
 /// Returns the minimum read and write units of auto scaling. A table that driftless creates starts with them.
-fn auto_scaling(keys: &Section<'_>, layout: Layout) -> Result<(Option<i64>, Option<i64>)> {
+fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, Option<i64>)> {
     keys.accept(&[
         "read_min_capacity",
         "read_max_capacity",
@@ -165,7 +189,7 @@ fn auto_scaling(keys: &Section<'_>, layout: Layout) -> Result<(Option<i64>, Opti
     if keys.truth("auto_scaling")? != Some(true) {
         return Ok((None, None));
     }
-    if layout == Layout::Raw {
+    if options.layout == Layout::Raw && !options.is_audit {
         let what = "works only for Teleport's tables, where Teleport sets it; for a raw table, use \
                     `aws application-autoscaling`";
         return Err(keys.wrong("auto_scaling", what));

@@ -97,6 +97,22 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Returns how the store holds its items.
     fn layout(&self) -> Layout;
 
+    /// Whether the store holds Teleport's audit events (`layout: audit`). Then [`Settings::layout`] is raw.
+    fn is_audit(&self) -> bool {
+        false
+    }
+
+    /// Returns how long the store keeps an audit event, if it stores an expiry with each one.
+    fn audit_retention(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the value of `audit_events_uri` with which an auth server uses this store, or `None` if the store holds
+    /// no audit events. Contains no password.
+    fn audit_uri(&self) -> Option<String> {
+        None
+    }
+
     /// Whether `other` has the same settings. Pipelines with the same source share its reader.
     fn equals(&self, other: &dyn Settings) -> bool;
 

@@ -71,4 +71,5 @@ pub(super) const REGISTRATION: Registration = Registration {
     read: settings::read,
     codec: |largest| Ok(Arc::new(convert::Etcd(largest.clone()))),
     raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
+    events: None,
 };

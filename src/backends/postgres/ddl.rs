@@ -128,13 +128,20 @@ pub fn after_load(shape: &Shape) -> Vec<String> {
 /// reads that version at its first start. Run them last: until this table exists, Teleport does not start on an
 /// existing `kv`.
 pub fn teleport_version(schema: &str) -> Vec<String> {
-    let table = qualified(schema, "backend_version");
+    version_table(&qualified(schema, "backend_version"), 2)
+}
+
+/// Returns the statements that create one of Teleport's tables of schema versions, and write `version` into it.
+pub fn version_table(table: &str, version: u32) -> Vec<String> {
     vec![
         format!(
             "create table if not exists {table} (version integer primary key check (version > 0), \
              created timestamp with time zone not null default now())"
         ),
-        format!("insert into {table} (version) select 2 where not exists (select from {table} where version >= 2)"),
+        format!(
+            "insert into {table} (version) select {version} where not exists (select from {table} where version >= \
+             {version})"
+        ),
     ]
 }
 

@@ -11,7 +11,7 @@ use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::shape::Shape;
 use crate::backends::postgres::sink::ledger;
 use crate::backends::postgres::store::PgStore;
-use crate::backends::postgres::{self, BACKEND, Options, PgSink, PostgresSource, Session, admin};
+use crate::backends::postgres::{self, BACKEND, Options, PgSink, PostgresSource, Session, admin, audit};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout, Level, Table, Unseen};
 use crate::sink::Sink;
@@ -20,7 +20,7 @@ use crate::store::Store;
 
 fn options(settings: &Options, wanted: &Wanted<'_>) -> Options {
     // Only `src` has the key `tables`. The sink creates and compares the same tables.
-    let source = settings_of::<Options>(wanted.source);
+    let source = settings_of::<Options>(wanted.source).or(settings.is_audit.then_some(settings));
     Options {
         stream: wanted.name.to_owned(),
         tables: source.map(|source| source.tables.clone()).unwrap_or_default(),
@@ -69,6 +69,7 @@ fn store(
     Ok(match (side, copied) {
         (Side::Source, _) => PgStore::source(endpoint, scope, Need::Scan),
         (Side::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
+        (Side::Sink, None) if options.is_audit => PgStore::copy_of(endpoint, &[audit::shape().table()])?,
         (Side::Sink, None) => PgStore::teleport_sink(endpoint),
     })
 }
@@ -89,7 +90,7 @@ impl Special for Server {
 
     fn is_there(&self, make: bool) -> Fut<'_, bool> {
         Box::pin(async move {
-            let layout = self.options.layout;
+            let layout = self.options.database_layout();
             match (self.side, make) {
                 (Side::Source, _) => Ok(true),
                 (Side::Sink, true) => admin::database::make(&self.endpoint, layout).await.map(|()| true),
@@ -144,7 +145,8 @@ impl Special for Server {
             let clock_ahead = Some(clock);
             // The encoding, and objects such as triggers, matter only in the raw layout. Teleport's items are bytes,
             // and driftless creates its whole schema.
-            if self.options.layout == Layout::Teleport {
+            // Audit events from another backend have no tables to compare.
+            if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.copied.is_none()) {
                 return Ok(Facts { clock_ahead, ..Facts::default() });
             }
             let name = |table: &Arc<Table>| Shape::of(table).map(|shape| TableName::new(&*shape.schema, &*shape.name));

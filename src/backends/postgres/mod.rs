@@ -4,13 +4,14 @@
 //! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
 //! - [`name`] is a table's name, [`shape`] its definition, [`rowcodec`] the encoding of its rows, in Teleport's layout
-//!   and in the raw one.
+//!   and in the raw one. [`audit`] converts the rows of Teleport's audit log.
 //! - [`catalog`] reads table definitions from a server; [`ddl`] creates the same tables on another one.
 //! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
 //!   replication stream.
 //! - [`sink`] receives a stream, through one [`writer`] per lane. A lane gets a fixed share of the keys.
 
 pub mod admin;
+pub mod audit;
 pub mod catalog;
 pub mod conn;
 mod convert;
@@ -49,4 +50,5 @@ pub(super) const REGISTRATION: Registration = Registration {
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::Postgresql::new()?)),
     raw: Some(|_| Arc::new(convert::Raw::default())),
+    events: Some(|| Ok(Arc::new(audit::AuditTable::new()))),
 };

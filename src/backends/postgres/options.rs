@@ -43,6 +43,8 @@ pub struct Options {
     pub auth_mode: AuthMode,
     /// The layout of the items in the database.
     pub layout: Layout,
+    /// Whether the database holds Teleport's audit events. Then `layout` is raw, and `tables` names Teleport's tables.
+    pub is_audit: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
     /// Name of the stream. The names of slot and publication are derived from it.
@@ -73,6 +75,7 @@ impl Options {
             secrets: Vec::new(),
             auth_mode: AuthMode::Password,
             layout: Layout::Teleport,
+            is_audit: false,
             tables: Vec::new(),
             stream: stream.into(),
             state_dir: PathBuf::from("driftless-state"),
@@ -83,6 +86,12 @@ impl Options {
             max_retained: 20 << 30,
             relieved: false,
         }
+    }
+
+    /// Returns the layout that decides how a missing database is created. Teleport creates the databases for its items
+    /// and for its audit events in the same way.
+    pub fn database_layout(&self) -> Layout {
+        if self.is_audit { Layout::Teleport } else { self.layout }
     }
 
     /// Returns the connection string of the change feed: its own, or else `conn_string`.

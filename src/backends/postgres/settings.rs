@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
 use crate::backends::postgres::conn::text;
-use crate::backends::postgres::{AuthMode, BACKEND, Options, endpoint};
+use crate::backends::postgres::{AuthMode, BACKEND, Options, audit, endpoint};
 use crate::error::Result;
 use crate::model::{Backend, Layout};
 use crate::yaml::Section;
@@ -27,15 +27,15 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
         "azure_client_id",
     ]);
     let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
-    let layout = keys.layout()?;
+    let (layout, is_audit) = keys.layout_or_audit()?;
     const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
     let own = keys.required_secret("conn_string", MEANING)?;
     let feed = keys.secret("change_feed_conn_string")?.filter(|feed| !feed.reveal().is_empty());
     let mut options = Options::new("", own.reveal());
     options.change_feed_conn_string = feed.as_ref().map(|feed| feed.reveal().to_owned());
     options.secrets = [own].into_iter().chain(feed).collect();
-    options.tables = tables(&keys, layout, side)?;
-    (options.auth_mode, options.layout) = (auth_mode, layout);
+    options.tables = if is_audit { audit_tables(&keys)? } else { tables(&keys, layout, side)? };
+    (options.auth_mode, options.layout, options.is_audit) = (auth_mode, layout, is_audit);
     keys.finish()?;
     Ok(Arc::new(options))
 }
@@ -47,6 +47,15 @@ impl Settings for Options {
 
     fn layout(&self) -> Layout {
         self.layout
+    }
+
+    fn is_audit(&self) -> bool {
+        self.is_audit
+    }
+
+    fn audit_uri(&self) -> Option<String> {
+        let mode = mode_name(self.auth_mode).map(|name| format!("#auth_mode={name}")).unwrap_or_default();
+        text::url_without_passwords(&self.conn_string).filter(|_| self.is_audit).map(|url| url + &mode)
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
@@ -69,13 +78,24 @@ impl Settings for Options {
         let feed = self.change_feed_conn_string.as_deref().map(|feed| ("change_feed_conn_string", feed));
         let texts = [("conn_string", self.conn_string.as_str())].into_iter().chain(feed);
         let texts = texts.map(|(key, text)| (key, text::without_passwords(text).into()));
-        let mode = AUTH_MODES.iter().find(|(name, mode)| *mode == self.auth_mode && !name.is_empty());
-        texts.chain(mode.map(|(name, _)| ("auth_mode", (*name).into()))).collect()
+        texts.chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into()))).collect()
     }
 
     fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
         endpoint::open(self, wanted, side)
     }
+}
+
+/// Returns the value of `auth_mode` that means `wanted`; `None` for the default.
+fn mode_name(wanted: AuthMode) -> Option<&'static str> {
+    AUTH_MODES.iter().find(|(name, mode)| *mode == wanted && !name.is_empty()).map(|(name, _)| *name)
+}
+
+fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
+    if keys.texts("tables")?.is_some_and(|tables| !tables.is_empty()) {
+        return Err(keys.wrong("tables", "works only with `layout: raw`; `layout: audit` knows Teleport's tables"));
+    }
+    Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
 }
 
 fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>> {

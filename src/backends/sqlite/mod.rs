@@ -47,4 +47,5 @@ pub(super) const REGISTRATION: Registration = Registration {
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::Sqlite)),
     raw: None,
+    events: None,
 };

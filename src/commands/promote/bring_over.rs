@@ -103,7 +103,7 @@ impl Goal {
 }
 
 /// Runs the pipelines until each copy has everything that can still arrive and, if its source answers, equals the
-/// source. Returns whether any pipeline had to run.
+/// source. Does not compare audit events. Returns whether any pipeline had to run.
 ///
 /// # Errors
 /// Transient, if a copy makes no progress. Config, if a copy differs from its source.
@@ -169,6 +169,12 @@ async fn arrive(
         return Ok(());
     }
     arrived?;
+    if pipeline.is_audit {
+        // A comparison of a year of events would take far longer than a failover may.
+        let name = &pipeline.name;
+        receipt.warnings.push(format!("the audit events were not compared: `driftless verify -p {name}` was not run"));
+        return Ok(());
+    }
     let silent = async {
         while status.get().silence < PATIENCE {
             tokio::time::sleep(LOOK).await;

@@ -63,7 +63,7 @@ pub async fn destination(options: &Options) -> Vec<Finding> {
 async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
     let endpoint = Endpoint::new(options)?;
     findings.extend(transport(&endpoint));
-    if let Some(missing) = database::missing(&endpoint, options.layout).await? {
+    if let Some(missing) = database::missing(&endpoint, options.database_layout()).await? {
         findings.push(missing);
         return Ok(());
     }

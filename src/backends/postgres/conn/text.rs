@@ -4,6 +4,8 @@
 //! pairs. Invariant: no error repeats any part of the string except the name of a key. `conninfo` knows what each key
 //! means.
 
+use std::collections::BTreeMap;
+
 use crate::error::{Error, Result};
 
 /// LIMIT: bytes in a connection string, far more than any real one has. Prevents parsing a file that was named by
@@ -37,6 +39,30 @@ pub fn without_passwords(text: &str) -> String {
     let shown = read(text).unwrap_or_default().into_iter().map(hidden);
     let quoted = |value: &str| value.replace('\\', r"\\").replace('\'', r"\'");
     shown.map(|(key, value)| format!("{key}='{}'", quoted(&value))).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the connection string as a URL without any password; `None` if it cannot be read.
+pub fn url_without_passwords(text: &str) -> Option<String> {
+    let mut keys: BTreeMap<String, String> = read(text).ok()?.into_iter().collect();
+    keys.retain(|key, _| !key.ends_with("password"));
+    let user = keys.remove("user").map(|user| encode(&user) + "@").unwrap_or_default();
+    let database = encode(&keys.remove("dbname").unwrap_or_default());
+    // Sockets, IPv6 addresses and lists of servers stay parameters.
+    let mut server = String::new();
+    if keys.get("host").is_some_and(|host| !host.contains(['/', ':', ','])) {
+        let parts: Vec<String> = ["host", "port"].iter().filter_map(|key| Some(encode(&keys.remove(*key)?))).collect();
+        server = parts.join(":");
+    }
+    let query: Vec<String> = keys.iter().map(|(key, value)| format!("{}={}", encode(key), encode(value))).collect();
+    let mark = if query.is_empty() { "" } else { "?" };
+    Some(format!("postgresql://{user}{server}/{database}{mark}{}", query.join("&")))
+}
+
+fn encode(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 /// Advice for a user name or a password that contains a character with a meaning in URLs.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 
 use crate::backends::postgres::conn::translate;
-use crate::backends::postgres::ddl;
 use crate::backends::postgres::shape::{Column, Shape};
 use crate::backends::postgres::sink::indexes;
 use crate::backends::postgres::sink::names;
@@ -22,6 +21,7 @@ use crate::backends::postgres::writer::locks;
 use crate::backends::postgres::writer::session::{Session, get};
 use crate::backends::postgres::writer::target::Target;
 use crate::backends::postgres::writer::widen::{additions, renamed, unfilled, widen};
+use crate::backends::postgres::{audit, ddl};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout, Level, Table};
 
@@ -75,7 +75,21 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
     if is_any_missing {
         destination.tables_changed();
     }
+    // A PostgreSQL source brings its own table of versions.
+    if destination.is_audit && matches!(tables, [table] if table.name == audit::EVENTS) {
+        audit_version(&session).await?;
+    }
     Ok(())
+}
+
+/// Creates the table that tells Teleport that its table of events exists, unless Teleport has created it.
+async fn audit_version(session: &Session) -> Result<()> {
+    let found = Target::find(session, "public", "audit_version").await?;
+    if found.is_some_and(|found| !found.was_empty) {
+        return Ok(());
+    }
+    let done = session.client.batch_execute(&ddl::version_table(audit::VERSIONS, 1).join("; ")).await;
+    done.map_err(|error| translate(&error, format!("create table {} in the destination", audit::VERSIONS)))
 }
 
 /// Orders tables so that each one comes after its parents: a table can inherit only from a table that exists.

@@ -16,6 +16,8 @@ pub struct Destination {
     pub endpoint: Endpoint,
     /// The layout of the items.
     pub layout: Layout,
+    /// Whether the database receives Teleport's audit events.
+    pub is_audit: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
     generation: AtomicU64,
@@ -34,7 +36,15 @@ impl Destination {
         let endpoint = Endpoint::new(options)?;
         let (generation, fitted) = (AtomicU64::new(0), Mutex::default());
         let source = Mutex::default();
-        Ok(Self { endpoint, layout: options.layout, memory: options.memory, generation, fitted, source })
+        Ok(Self {
+            endpoint,
+            layout: options.layout,
+            is_audit: options.is_audit,
+            memory: options.memory,
+            generation,
+            fitted,
+            source,
+        })
     }
 
     /// Keeps the store in which writers look up the source's current rows: see [`crate::sink::Sink::attach_source`].

@@ -1,0 +1,198 @@
+//! Wraps the source of an audit pipeline: announces uploaded recordings, and converts events for another backend.
+//!
+//! If you add a method to [`Source`], [`Tail`] or [`Store`], forward it here.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::conversion::{Conversion, split};
+use crate::convert::Events;
+use crate::error::Result;
+use crate::model::{Batch, Checkpoint, Event, Op, Position, Table};
+use crate::pool::Pool;
+use crate::source::{Fut, Source, Tail};
+use crate::store::{Range, Stamp, Store};
+
+/// The type of the event that Teleport writes after it has uploaded a recording.
+const UPLOAD: &str = "session.upload";
+
+/// A function that takes the session id of an uploaded recording. It must not block.
+pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// Stands between the source of an audit pipeline and the engine.
+pub struct Edge {
+    events: Arc<dyn Events>,
+    /// `None` if both sides have the same backend.
+    conversion: Option<Arc<Conversion>>,
+    listeners: Mutex<Vec<Announce>>,
+}
+
+impl Edge {
+    /// Creates the edge of a source whose rows `events` reads.
+    pub fn new(events: Arc<dyn Events>, conversion: Option<Arc<Conversion>>) -> Arc<Self> {
+        Arc::new(Self { events, conversion, listeners: Mutex::default() })
+    }
+
+    /// Calls `announce` for each upload that the tail brings from now on.
+    pub fn announce_to(&self, announce: Announce) {
+        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(announce);
+    }
+
+    /// Returns the source as the engine sees it.
+    pub fn source(self: &Arc<Self>, inner: Arc<dyn Source>) -> Arc<dyn Source> {
+        Arc::new(EventSource { inner, edge: Arc::clone(self) })
+    }
+
+    /// Returns the source's store as the engine sees it.
+    pub fn store(self: &Arc<Self>, inner: Arc<dyn Store>) -> Arc<dyn Store> {
+        Arc::new(EventStore { inner, edge: Arc::clone(self) })
+    }
+
+    fn is_events(&self, table: &Table) -> bool {
+        table.name == self.events.table().name
+    }
+
+    fn announce(&self, batch: &Batch) {
+        let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        if listeners.is_empty() {
+            return;
+        }
+        let puts = batch.rows().filter(|row| row.op == Op::Put && self.is_events(row.table));
+        for event in puts.filter(|row| self.events.has_kind(*row, UPLOAD)).filter_map(|row| self.events.decode(row)) {
+            if let Some(sid) = Event::sid(&event.fields) {
+                listeners.iter().for_each(|announce| announce(sid));
+            }
+        }
+    }
+
+    fn convert(&self, mut batch: Batch) -> Result<Batch> {
+        if let Some(conversion) = &self.conversion {
+            let now = jiff::Timestamp::now().as_microsecond();
+            batch.edit(|row, draft| conversion.edit(row, now, draft))?;
+        }
+        Ok(batch)
+    }
+}
+
+struct EventSource {
+    inner: Arc<dyn Source>,
+    edge: Arc<Edge>,
+}
+
+impl Source for EventSource {
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        self.inner.head()
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.pin()
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.repin()
+    }
+
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        self.inner.kept()
+    }
+
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+        self.inner.keep(from)
+    }
+
+    fn strained(&self) -> bool {
+        self.inner.strained()
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let inner = self.inner.tail(from, pool).await?;
+            Ok(Box::new(EventTail { inner, edge: Arc::clone(&self.edge) }) as Box<dyn Tail>)
+        })
+    }
+
+    fn concern(&self) -> Option<String> {
+        self.inner.concern()
+    }
+}
+
+struct EventTail {
+    inner: Box<dyn Tail>,
+    edge: Arc<Edge>,
+}
+
+impl Tail for EventTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async {
+            let batch = self.inner.next().await?;
+            // Do not await after this point: a batch that was received would be lost if this future were dropped.
+            self.edge.announce(&batch);
+            self.edge.convert(batch)
+        })
+    }
+
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+        self.inner.release(upto)
+    }
+}
+
+struct EventStore {
+    inner: Arc<dyn Store>,
+    edge: Arc<Edge>,
+}
+
+impl Store for EventStore {
+    fn begin(&self) -> Fut<'_, ()> {
+        self.inner.begin()
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async {
+            let tables = self.inner.tables().await?;
+            let mut events = tables.iter().filter(|table| self.edge.is_events(table));
+            events.try_for_each(|table| self.edge.events.refuse_other(table))?;
+            Ok(tables)
+        })
+    }
+
+    fn stamp(&self, table: &Table) -> Option<Stamp> {
+        self.inner.stamp(table)
+    }
+
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async move {
+            let mut ranges = self.inner.ranges(count).await?;
+            // Another backend has no use for the source's other tables.
+            ranges.retain(|range| self.edge.conversion.is_none() || self.edge.is_events(&range.table));
+            Ok(ranges)
+        })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        self.inner.range(name)
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        Box::pin(async move { self.edge.convert(self.inner.scan(range, after, batch, fill_bytes).await?) })
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        if self.edge.conversion.is_none() {
+            return self.inner.get(table, keys, batch);
+        }
+        Box::pin(async move {
+            let keys: Vec<&[u8]> = keys.iter().map(|pair| split(pair).1).collect();
+            self.edge.convert(self.inner.get(table, &keys, batch).await?)
+        })
+    }
+
+    fn visible(&self) -> Fut<'_, ()> {
+        self.inner.visible()
+    }
+
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+        Box::pin(async {
+            let (frozen, edge) = (self.inner.frozen().await?, Arc::clone(&self.edge));
+            Ok(frozen.map(|inner| Box::new(Self { inner: Arc::from(inner), edge }) as Box<dyn Store>))
+        })
+    }
+}
