@@ -48,7 +48,9 @@ for part in "$@"; do
         need java default-jre-headless
         need mvn maven
       fi
-      # scripts/etcd.sh builds a newer etcd with it.
+      # An independent client of buckets.
+      need rclone rclone
+      # scripts/go_server.sh builds a newer etcd and an S3 server with it.
       need go golang-go
       ;;
     browser)
@@ -94,6 +96,7 @@ fi
 
 if [[ " $* " == *" servers "* ]]; then
   cd "$(dirname "$0")/.."
-  scripts/etcd.sh
+  scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
+  scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/dynamodb.sh
 fi

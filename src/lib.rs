@@ -2,6 +2,8 @@
 //! tables, and never lets it drift.
 
 pub mod audit;
+#[cfg(any(feature = "buckets", feature = "dynamodb"))]
+pub mod aws;
 pub mod backends;
 pub mod backoff;
 pub mod cli;
@@ -16,6 +18,7 @@ pub mod journal;
 pub mod ledger;
 pub mod listen;
 pub mod model;
+pub mod objects;
 pub mod pool;
 pub mod sink;
 pub mod source;

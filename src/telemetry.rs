@@ -66,6 +66,10 @@ pub mod names {
     pub const SHARDS_READ: &str = "driftless_shards_read";
     /// Requests that a DynamoDB stream refused because a shard got too many of them.
     pub const STREAM_REFUSED: &str = "driftless_stream_refused_total";
+    /// Full listings of a pipeline's objects that have succeeded.
+    pub const LISTINGS: &str = "driftless_listings_total";
+    /// Objects that had later versions at the source, in the last full listing.
+    pub const REWRITTEN: &str = "driftless_rewritten_objects";
     /// 1 if `/readyz` answers 200 for the pipeline.
     pub const READY: &str = "driftless_ready";
 }
@@ -233,5 +237,7 @@ fn describe() {
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
     describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
+    describe_counter!(names::LISTINGS, Unit::Count, "Full listings of objects that have succeeded");
+    describe_gauge!(names::REWRITTEN, Unit::Count, "Objects with later versions at the source, which may be forged");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
 }

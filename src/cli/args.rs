@@ -28,6 +28,7 @@ Exit codes: 0 done, 1 failed, 2 usage or configuration, 3 another process has ta
 pub fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let features = [
+            ("buckets", cfg!(feature = "buckets")),
             ("dynamodb", cfg!(feature = "dynamodb")),
             ("etcd", cfg!(feature = "etcd")),
             ("journal", cfg!(feature = "journal")),
@@ -274,6 +275,9 @@ pub struct Verify {
     /// Make the destination equal to the source where they differ
     #[arg(long)]
     pub repair: bool,
+    /// Also compare all bytes of objects, such as recordings; reads both sides completely
+    #[arg(long)]
+    pub contents: bool,
     /// Name at most this many differing keys
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub show: usize,

@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 #[cfg(feature = "sqlite")]
 use crate::cli::args::Drill;
 use crate::cli::args::{Gate, Promote, Target};
@@ -17,6 +19,7 @@ use crate::commands;
 use crate::commands::cluster::Contents;
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::{self, Program, Rehearsal};
+use crate::commands::objects::{ObjectRoute, once};
 use crate::commands::promote::{self, Confirmed, Receipt, Source};
 use crate::commands::route::Route;
 use crate::config::{self, Config};
@@ -26,7 +29,7 @@ use crate::model::Layout;
 /// Pause before `gate --wait` looks again.
 const LOOK: Duration = Duration::from_secs(2);
 
-pub(super) async fn promote(config: Config, options: &Promote, printer: Printer) -> Result<Exit> {
+pub(super) async fn promote(mut config: Config, options: &Promote, printer: Printer) -> Result<Exit> {
     if !options.dry_run {
         as_user_of(&config)?;
     }
@@ -35,8 +38,12 @@ pub(super) async fn promote(config: Config, options: &Promote, printer: Printer)
     for pipeline in &config.pipelines {
         looked.push(promote::look(&config, pipeline).await?);
     }
+    let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
+    let objects = objects.collect::<Result<Vec<_>>>()?;
+    config.object_pipelines.clear();
     if options.dry_run {
         looked.iter().try_for_each(|receipt| printer.event("receipt", receipt, &foreseen(receipt)))?;
+        promote_objects(&objects, true, printer).await?;
         let may = looked.iter().all(|receipt| receipt.refusals.is_empty());
         return Ok(if may { Exit::Done } else { Exit::Failed });
     }
@@ -59,13 +66,30 @@ pub(super) async fn promote(config: Config, options: &Promote, printer: Printer)
     }
     let mut told = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
     promote::promote(config, looked, confirmed, &mut told).await?;
-    Ok(Exit::Done)
+    promote_objects(&objects, false, printer).await.map(|()| Exit::Done)
+}
+
+/// Copies the last objects, and prints their receipts. Comes last, because auth servers may start without them.
+async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer) -> Result<()> {
+    for receipt in join_all(routes.iter().map(|route| Box::pin(once::promote(route, dry_run)))).await {
+        let Receipt { pipeline, last_change, objects, .. } = &receipt;
+        let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
+            (Some(count), _) => format!("has all {} objects of the source", number(count)),
+            (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
+            (None, None) => "may lack any object: no driftless process of this machine has completed it".to_owned(),
+        };
+        let source = receipt.source_error.iter().map(|error| format!("  source          does not answer: {error}\n"));
+        let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
+        let text = format!("{pipeline}: the copy {what}\n{}", source.chain(warnings).collect::<String>());
+        printer.event("receipt", &receipt, &text)?;
+    }
+    Ok(())
 }
 
 /// If root has called the command, starts it again as the user who runs the pipelines. That user could not open files
 /// that root creates in `state_dir`.
 fn as_user_of(config: &Config) -> Result<()> {
-    let folders = config.pipelines.iter().map(|pipeline| config.state_dir.join(&pipeline.name));
+    let folders = config.names().into_iter().map(|name| config.state_dir.join(name));
     let owner = folders.filter_map(|folder| folder.metadata().ok()).find(|folder| folder.uid() != 0);
     let Some(owner) = owner.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
     let failed = |error| Error::config(format!("run this command as user {}", owner.uid())).because(error);
@@ -118,7 +142,8 @@ pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) ->
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
     let program = Program { teleport: &options.teleport, license: options.license.as_deref() };
     let mut exit = Exit::Done;
-    for pipeline in &config.pipelines {
+    // An auth server starts without its old audit events.
+    for pipeline in config.pipelines.iter().filter(|one| !one.is_audit || config.pipelines.len() == 1) {
         let rehearsal = tokio::select! {
             done = Box::pin(drill::drill(config, pipeline, program, stopped.clone())) => done?,
             _ = hangup.recv() => return Err(Error::transient("drill: the terminal was closed before the end")),
@@ -271,8 +296,8 @@ fn text(receipt: &Receipt) -> String {
     format!(
         "{pipeline}: {what}\n{facts}\nNext, on each auth server (step 3 of docs/failover.md):\n\
          \x20 1. Remove `proc` in its `data_dir`:      rm -rf /var/lib/teleport/proc\n\
-         \x20 2. In teleport.yaml, keep `cluster_name: {}`. Under `storage:`, keep the keys that begin with `audit_`, \
-         and replace the others by these:\n\
+         \x20 2. In teleport.yaml, keep `cluster_name: {}`. Under `storage:`, set these keys, and remove all \
+         others except those that begin with `audit_`:\n\
          {storage}{chart}\
          \x20 3. Let the server read and write that storage. `driftless check --print-iam` prints the policy for AWS.\n\
          \x20 4. Start it:                           systemctl enable --now teleport\n\

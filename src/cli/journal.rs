@@ -50,7 +50,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 }
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
-    journal::journals(&load(target)?, !target.pipelines.is_empty())
+    journal::journals(&super::with_rows(load(target)?)?, !target.pipelines.is_empty())
 }
 
 fn show(options: &Show) -> Result<()> {

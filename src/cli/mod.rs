@@ -93,19 +93,20 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Promote(options) => failover::promote(load(&options.target)?, options, printer).await,
         #[cfg(feature = "sqlite")]
-        Command::Drill(options) => failover::drill(&load(&options.target)?, options, printer).await,
+        Command::Drill(options) => failover::drill(&with_rows(load(&options.target)?)?, options, printer).await,
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config("drill: this build of driftless lacks the feature `sqlite`")),
-        Command::Gate(options) => failover::gate(&load(&options.target)?, options, printer).await,
+        Command::Gate(options) => failover::gate(&with_rows(load(&options.target)?)?, options, printer).await,
         Command::Reverse(target) => failover::reverse(target, &load(target)?, printer).await,
         Command::Forget(target) => failover::forget(&load(target)?, printer).await,
         Command::DropSlot(target) => {
-            let dropped = commands::drop_slot::drop_slot(&load(target)?, !target.pipelines.is_empty()).await?;
+            let dropped =
+                commands::drop_slot::drop_slot(&with_rows(load(target)?)?, !target.pipelines.is_empty()).await?;
             dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
             Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
         }
         Command::Capture(target) => {
-            commands::capture::capture(&load(target)?, &signals::listen()?).await.map(|()| Exit::Done)
+            commands::capture::capture(&with_rows(load(target)?)?, &signals::listen()?).await.map(|()| Exit::Done)
         }
         Command::Run(options) => {
             work::run(load_to_write(&options.target, options.overwrite, options.replace_copy)?, options, printer).await
@@ -116,11 +117,11 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         #[cfg(feature = "journal")]
         Command::Replay(options) => {
-            past::replay(load_to_write(&options.target, options.overwrite, false)?, options, printer).await
+            past::replay(with_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer).await
         }
         #[cfg(feature = "journal")]
         Command::Restore(options) => {
-            past::restore(load_to_write(&options.target, options.overwrite, false)?, options, printer).await
+            past::restore(with_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer).await
         }
         #[cfg(not(feature = "journal"))]
         Command::Replay(_) | Command::Restore(_) => {
@@ -176,6 +177,17 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
     Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
 }
 
+/// Fails if the chosen pipelines copy only objects. For commands that work only on rows.
+fn with_rows(config: Config) -> Result<Config> {
+    if config.pipelines.is_empty() {
+        return Err(Error::config(format!(
+            "use pipeline {}: it copies objects, and this command works only on a database; choose another pipeline",
+            config.names().join(", ")
+        )));
+    }
+    Ok(config)
+}
+
 /// Reads the configuration, and keeps only the pipelines that the user has chosen.
 fn load(target: &Target) -> Result<Config> {
     let mut config = config::load(&target.config)?;
@@ -183,13 +195,14 @@ fn load(target: &Target) -> Result<Config> {
         tracing::info!("{note}");
     }
     for name in &target.pipelines {
-        if !config.pipelines.iter().any(|pipeline| pipeline.name == *name) {
-            let known: Vec<&str> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
+        let known = config.names();
+        if !known.contains(&name.as_str()) {
             return Err(Error::config(format!("find pipeline {name:?}: the file has only {}", known.join(", "))));
         }
     }
     if !target.pipelines.is_empty() {
         config.pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
+        config.object_pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
     }
     Ok(config)
 }

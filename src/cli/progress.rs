@@ -149,6 +149,10 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
                 .map_or_else(String::new, |left| format!(", about {} left", duration(left)));
             let what = if status.state == State::Snapshot { "copying" } else { "resyncing after a gap" };
             let (count, bytes, rate) = (number(walk.rows), size(walk.bytes), per_second(rows));
+            if walk.ranges == 0 && walk.rows > 0 {
+                // A listing of objects has no ranges.
+                return format!("{what}: {count} objects, {bytes}, {rate} objects/s");
+            }
             format!("{what}: {}/{} ranges, {count} rows, {bytes}, {rate} rows/s{left}", walk.ranges_done, walk.ranges)
         }
         State::CatchingUp | State::Following => {

@@ -12,6 +12,8 @@ use crate::cli::print::Printer;
 use crate::cli::progress;
 use crate::cli::signals;
 use crate::commands::copy::copy;
+use crate::commands::objects::{ObjectRoute, once};
+use crate::commands::outcome::Verified;
 use crate::commands::run::Work;
 use crate::commands::verify::{Sample, verify};
 use crate::config::Config;
@@ -47,7 +49,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
 }
 
 pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
-    let stopped = signals::listen()?;
+    let mut stopped = signals::listen()?;
     // Find a mistake in the last pipeline before the first one starts.
     Work::open(&config)?;
     for pipeline in &config.pipelines {
@@ -55,31 +57,45 @@ pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) ->
         let copying = Box::pin(copy(&config, pipeline, options.takeover, status.clone(), stopped.clone()));
         match progress::during(vec![status], !printer.json, copying).await? {
             Some(copied) => printer.copied(&copied)?,
-            None => {
-                return Err(Error::transient(format!(
-                    "copy {}: stopped before the copy was complete; run `clone` again to continue",
-                    pipeline.name
-                )));
-            }
+            None => return Err(interrupted(&pipeline.name)),
         }
     }
+    for pipeline in &config.object_pipelines {
+        let route = ObjectRoute::open(&config, pipeline)?;
+        let copying = async {
+            tokio::select! {
+                copied = Box::pin(once::copy(&route)) => copied,
+                _ = stopped.wait_for(|stop| *stop) => Err(interrupted(&pipeline.name)),
+            }
+        };
+        printer.copied(&progress::during(vec![route.status.clone()], !printer.json, copying).await?)?;
+    }
     Ok(Exit::Done)
+}
+
+fn interrupted(name: &str) -> Error {
+    Error::transient(format!("copy {name}: stopped before the copy was complete; run `clone` again to continue"))
 }
 
 /// Runs the command `verify`.
 pub(super) async fn compare(config: Config, options: &Verify, printer: Printer) -> Result<Exit> {
     let mut exit = Exit::Done;
-    for pipeline in &config.pipelines {
-        let done = verify(&config, pipeline, options.repair, options.takeover, options.show);
-        let (verified, samples) = of_stream(pipeline.name.as_str().into(), Box::pin(done)).await?;
-        for sample in &samples {
-            let (what, key) = shown(sample);
-            printer.difference(what, &key)?;
-        }
+    let mut print = |verified: Verified, samples: Vec<(&str, String)>| {
+        samples.iter().take(options.show).try_for_each(|(what, key)| printer.difference(what, key))?;
         if !verified.equal {
             exit = Exit::Different;
         }
-        printer.verified(&verified)?;
+        printer.verified(&verified)
+    };
+    for pipeline in &config.pipelines {
+        let done = verify(&config, pipeline, options.repair, options.takeover, options.show);
+        let (verified, samples) = of_stream(pipeline.name.as_str().into(), Box::pin(done)).await?;
+        print(verified, samples.iter().map(shown).collect())?;
+    }
+    for pipeline in &config.object_pipelines {
+        let route = ObjectRoute::open(&config, pipeline)?;
+        let (verified, samples) = Box::pin(once::verify(&route, options.repair, options.contents)).await?;
+        print(verified, samples)?;
     }
     Ok(exit)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::backends::endpoint::{Endpoint, Side};
 use crate::commands::fits::cost;
+use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::outcome::{CheckResult, Policy};
 use crate::commands::route::{Route, open};
 use crate::commands::status::inspect;
@@ -38,6 +39,17 @@ pub async fn check(config: &Config) -> Vec<CheckResult> {
         findings.add_all("journal", shared::findings(config, pipeline));
         all.extend(findings.list);
     }
+    for pipeline in &config.object_pipelines {
+        let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+        match ObjectRoute::open(config, pipeline) {
+            Ok(route) => {
+                let found = waiting(format!("the listings of {}", pipeline.name), objects::check::check(&route)).await;
+                found.into_iter().for_each(|(side, finding)| findings.add_all(side, vec![finding]));
+            }
+            Err(error) => findings.error("", &error),
+        }
+        all.extend(findings.list);
+    }
     all
 }
 
@@ -56,6 +68,7 @@ pub fn policies(config: &Config) -> Result<Vec<Policy>> {
             all.extend(policy.map(|policy| Policy { name: pipeline.name.clone(), side, policy }));
         }
     }
+    all.extend(config.object_pipelines.iter().flat_map(objects::check::policies));
     Ok(all)
 }
 

@@ -33,6 +33,12 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     for pipeline in &config.pipelines {
         all.push(idle(config, pipeline).await?);
     }
+    let mut objects = Vec::new();
+    for pipeline in &config.object_pipelines {
+        let (name, local) = (&pipeline.name, Local::new(&config.state_dir, &pipeline.name));
+        let runs = || Error::config(format!("forget {name}: a process runs this pipeline; stop it first"));
+        objects.push((name, owner::acquire(&local)?.ok_or_else(runs)?, local));
+    }
     let mut done = Vec::new();
     for Idle { pipeline, route, ownership, .. } in &all {
         release(route, sink(route)?, ownership.owner()).await?;
@@ -42,6 +48,9 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     }
     for Idle { pipeline, route, journal, .. } in &all {
         done.push((pipeline.name.clone(), clear(&route.local, journal.is_some())?));
+    }
+    for (name, _ownership, local) in objects {
+        done.push((name.clone(), clear(&local, false)?));
     }
     Ok(done)
 }

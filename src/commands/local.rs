@@ -22,6 +22,9 @@ const COMPLETE: &str = "complete";
 /// Name of the file that names source and destination. It is written when both have accepted the stream.
 const MET: &str = "met";
 
+/// Name of the file with the name of the object up to which a listing has come.
+const CURSOR: &str = "cursor";
+
 /// The directory of one stream.
 #[derive(Clone, Debug)]
 pub struct Local(PathBuf);
@@ -81,7 +84,8 @@ impl Local {
     /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
     fn write(&self, name: &str, text: &str) {
         if let Ok(mut file) = self.open(name) {
-            file.set_len(0).and_then(|()| file.write_all(text.as_bytes())).unwrap_or_default();
+            // Cut the file last, so that a crash never leaves it empty.
+            file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64)).unwrap_or_default();
         }
     }
 
@@ -109,6 +113,16 @@ impl Local {
     pub fn forget_complete(&self) {
         // If this fails, the next call of `note_complete` replaces the old time.
         drop(std::fs::remove_file(self.file(COMPLETE)));
+    }
+
+    /// Saves the name of the object up to which a listing has come. A listing that ends saves an empty text.
+    pub fn note_cursor(&self, name: &str) {
+        self.write(CURSOR, name);
+    }
+
+    /// Returns the name that [`Local::note_cursor`] saved last.
+    pub fn cursor(&self) -> String {
+        std::fs::read_to_string(self.file(CURSOR)).unwrap_or_default()
     }
 
     /// Saves the names of both sides after they have accepted the stream; see [`crate::commands::route::Route::sides`].

@@ -15,6 +15,7 @@ pub mod forget;
 #[cfg(feature = "journal")]
 pub mod journal;
 pub mod local;
+pub mod objects;
 mod opposite;
 pub mod outcome;
 pub mod owner;

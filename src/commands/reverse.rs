@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::config::{self, Config, Pipeline};
+use crate::config::{self, Config, ObjectPipeline, Pipeline};
 use crate::error::{Error, Result};
 use crate::filter::classes::Class;
 use crate::filter::rules::Rules;
@@ -33,17 +33,22 @@ pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let tree = parse(&shown, &text)?;
     let Value::Map(top) = &tree.value else { return Err(Error::config(format!("read {shown}: it has no keys"))) };
     let mut out = format!("# The reverse of {shown}, written by `driftless reverse`.\n");
+    let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
+    let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
+    // Both lists have the order of the file.
+    let mut reversed = |keys: &[(Key, Node)]| match holds_objects(keys) {
+        true => objects.next().filter(|one| is_chosen(&one.name)).map(|one| object_pipeline(keys, one, &is_chosen)),
+        false => rows.next().filter(|one| is_chosen(&one.name)).map(|one| pipeline(keys, one)),
+    };
     if let Some(Node { value: Value::List(nodes), .. }) = get(top, "pipelines") {
         out += &rest(top, chosen.iter().any(|one| has_one_lane(one)));
         out += "pipelines:\n";
-        for (node, one) in nodes.iter().zip(&config.pipelines) {
+        for node in nodes {
             let Value::Map(keys) = &node.value else { continue };
-            if chosen.iter().any(|chosen| chosen.name == one.name) {
-                out += &format!("  - {}\n", pipeline(keys, one).trim_end().replace('\n', "\n    "));
-            }
+            out.extend(reversed(keys).map(|text| format!("  - {}\n", text.trim_end().replace('\n', "\n    "))));
         }
     } else {
-        out.extend(chosen.iter().map(|one| pipeline(top, one)));
+        out.extend(reversed(top));
     }
     config::parse(&format!("the reverse of {shown}"), &out, &Process)?;
     Ok(out)
@@ -51,7 +56,7 @@ pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
 
 /// Returns the pipelines in `names`, or all pipelines if `names` is empty. Fails if one of them cannot be reversed.
 fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>> {
-    if let Some(name) = names.iter().find(|name| config.pipelines.iter().all(|one| one.name != **name)) {
+    if let Some(name) = names.iter().find(|name| !config.names().contains(&name.as_str())) {
         return Err(Error::config(format!("reverse {name}: the file has no such pipeline")));
     }
     let chosen = config.pipelines.iter().filter(|one| names.is_empty() || names.contains(&one.name));
@@ -88,13 +93,7 @@ fn has_one_lane(pipeline: &Pipeline) -> bool {
 
 /// Returns the reversed pipeline, with a key in each line. `keys` are those of the pipeline in the file.
 fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
-    let side = |name| match get(keys, name) {
-        Some(Node { value: Value::Map(side), .. }) => &side[..],
-        _ => &[],
-    };
-    let (src, dst) = (side("src"), side("dst"));
-    let name = &pipeline.name;
-    let back = name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned);
+    let (src, dst) = (side(keys, "src"), side(keys, "dst"));
     let is_of_source = |(key, _): &&(Key, Node)| OF_SOURCE.contains(&key.name.as_str());
     // A raw etcd destination without a `prefix` uses the prefix of the source. As the new source, it must name that
     // prefix.
@@ -103,7 +102,7 @@ fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
     let is_etcd = is_set("type", "etcd") && is_set("layout", "raw");
     let new_src = dst.iter().chain(src.iter().filter(is_of_source)).chain(prefix.filter(|_| is_etcd));
     let new_dst = src.iter().filter(|one| !is_of_source(one));
-    let mut out = line("name", &Value::Text(back));
+    let mut out = line("name", &back_name(&pipeline.name));
     out += &format!("src: {}\n", map(new_src));
     out += &format!("dst: {}\n", map(new_dst));
     // The old store holds an older state of the same data: compare, and copy only what differs.
@@ -111,11 +110,38 @@ fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
     out + &rest(keys, has_one_lane(pipeline))
 }
 
+/// Returns a reversed pipeline that copies objects, like [`pipeline`].
+fn object_pipeline(keys: &[(Key, Node)], pipeline: &ObjectPipeline, is_chosen: &dyn Fn(&str) -> bool) -> String {
+    let mut out = line("name", &back_name(&pipeline.name));
+    out += &format!("src: {}\ndst: {}\n", map(side(keys, "dst").iter()), map(side(keys, "src").iter()));
+    out.extend(
+        pipeline.announced_by.iter().filter(|name| is_chosen(name)).map(|name| line("announced_by", &back_name(name))),
+    );
+    out + &rest(keys, true)
+}
+
+fn holds_objects(keys: &[(Key, Node)]) -> bool {
+    get(side(keys, "src"), "uri").is_some()
+}
+
+/// Returns the keys of `src` or `dst`.
+fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
+    match get(keys, name) {
+        Some(Node { value: Value::Map(side), .. }) => side,
+        _ => &[],
+    }
+}
+
+/// Returns the name of a pipeline's reverse.
+fn back_name(name: &str) -> Value {
+    Value::Text(name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned))
+}
+
 /// Returns the settings that stay the same on the way back, one per line. `keys` are those of a pipeline, or the
 /// defaults for all pipelines.
 fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
     let stays = |name: &str| match name {
-        "pipelines" | "name" | "src" | "dst" | "snapshot" => false,
+        "pipelines" | "name" | "src" | "dst" | "snapshot" | "announced_by" => false,
         // The whole cluster goes back, and `replaced.jsonl` saves what only the old store has.
         "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => false,
         "lanes" => !has_one_lane,

@@ -6,12 +6,16 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::commands::control::{Handler, Request, Server};
 use crate::commands::local::Local;
+use crate::commands::objects::announcements::Announcements;
+use crate::commands::objects::run::Announcer;
+use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::promote::mark;
 use crate::commands::remote_head;
 use crate::commands::route::Route;
@@ -19,7 +23,7 @@ use crate::commands::shared::{Reader, is_relayed, leader};
 use crate::commands::status::inspect;
 use crate::commands::view::View;
 use crate::commands::work;
-use crate::commands::{opposite, pair};
+use crate::commands::{opposite, pair, stopping};
 use crate::config::Config;
 use crate::engine::diff::tally::Tally;
 use crate::engine::pipeline::RepairRequest;
@@ -35,7 +39,7 @@ const MEET_AGAIN: Duration = Duration::from_secs(5);
 const TELL_EVERY: u32 = 12;
 
 /// The error of a pipeline that `promote` has stopped through its control socket.
-const PROMOTED: &str = "run: `driftless promote` has stopped this pipeline";
+pub(super) const PROMOTED: &str = "run: `driftless promote` has stopped this pipeline";
 
 /// How often the process saves the time up to which the copy is complete.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
@@ -46,6 +50,9 @@ pub struct Work {
     readers: Vec<Reader>,
     /// For each pipeline, the index of its reader, if it has one.
     follows: Vec<Option<usize>>,
+    /// The pipelines that copy objects, each with the source of its announcements.
+    objects: Vec<(ObjectRoute, Option<Announcer>)>,
+    /// The statuses of `routes`, and then those of `objects`.
     statuses: Vec<(Shared, Duration)>,
 }
 
@@ -76,8 +83,37 @@ impl Work {
             })?);
             follows.push(follow);
         }
-        let statuses = config.pipelines.iter().map(|p| (Shared::new(&p.name), p.lag_budget)).collect();
-        Ok(Self { routes, readers, follows, statuses })
+        let mut statuses: Vec<_> = config.pipelines.iter().map(|p| (Shared::new(&p.name), p.lag_budget)).collect();
+        let mut objects = Vec::new();
+        for pipeline in &config.object_pipelines {
+            let route = ObjectRoute::open(config, pipeline)?;
+            statuses.push((route.status.clone(), pipeline.lag_budget));
+            objects.push((route, None));
+        }
+        let mut work = Self { routes, readers, follows, objects, statuses };
+        config.names().into_iter().enumerate().for_each(|(index, name)| work.connect_announcer(index, name));
+        Ok(work)
+    }
+
+    /// Passes the announcements of the pipeline `name` on to the pipelines that wait for them. `index` is its place in
+    /// `statuses`.
+    fn connect_announcer(&mut self, index: usize, name: &str) {
+        let mut queues: Vec<Arc<Announcements>> = Vec::new();
+        for (route, announcer) in &mut self.objects {
+            if route.pipeline.announced_by.as_deref() == Some(name) {
+                let queue = Arc::default();
+                queues.push(Arc::clone(&queue));
+                *announcer = Some(Announcer { status: self.statuses[index].0.clone(), queue });
+            }
+        }
+        if queues.is_empty() {
+            return;
+        }
+        let announce = Arc::new(move |session: &str| queues.iter().for_each(|queue| queue.announce(session)));
+        match index.checked_sub(self.routes.len()) {
+            Some(index) => self.objects[index].0.announce = announce,
+            None => self.routes[index].announce_to(announce),
+        }
     }
 
     /// Returns the status of each pipeline, with its `lag_budget`.
@@ -88,14 +124,36 @@ impl Work {
     /// Returns the names of the source and the destination of each pipeline.
     pub fn sides(&self) -> Vec<[String; 2]> {
         let sides = |route: &Route| [&route.source, &route.sink].map(|side| side.describe().to_owned());
-        self.routes.iter().map(sides).collect()
+        self.routes.iter().map(sides).chain(self.objects.iter().map(|(route, _)| route.sides())).collect()
     }
 
-    /// Runs the pipelines until all have ended.
+    /// Runs the pipelines until all have ended. Pipelines of objects end with the last pipeline of rows: after a
+    /// promotion the process must end, so that its supervisor learns of it.
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(self, config: Arc<Config>, takeover: bool, stop: watch::Receiver<bool>) -> Result<()> {
+    pub async fn run(mut self, config: Arc<Config>, takeover: bool, mut stop: watch::Receiver<bool>) -> Result<()> {
+        let (objects, has_rows) = (std::mem::take(&mut self.objects), !self.routes.is_empty());
+        let (end_objects, objects_end) = watch::channel(false);
+        let rows = async {
+            let ended = self.run_rows(config, takeover, stop.clone()).await;
+            if !has_rows {
+                stopping(&mut stop).await;
+            }
+            end_objects.send_replace(true);
+            ended
+        };
+        let mut objects =
+            std::pin::pin!(join_all(objects.into_iter().map(|one| run_objects(one, objects_end.clone()))));
+        let mut rows = std::pin::pin!(rows);
+        let (of_rows, of_objects) = tokio::select! {
+            of_rows = &mut rows => (of_rows, objects.await),
+            of_objects = &mut objects => (if has_rows { rows.await } else { Ok(()) }, of_objects),
+        };
+        of_objects.into_iter().fold(of_rows, Result::and)
+    }
+
+    async fn run_rows(self, config: Arc<Config>, takeover: bool, stop: watch::Receiver<bool>) -> Result<()> {
         let mut running = JoinSet::new();
         for (index, (route, (status, _))) in self.routes.into_iter().zip(self.statuses).enumerate() {
             let (config, stop) = (Arc::clone(&config), stop.clone());
@@ -140,6 +198,18 @@ impl Work {
     }
 }
 
+/// Runs a pipeline that copies objects.
+async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: watch::Receiver<bool>) -> Result<()> {
+    let name = route.pipeline.name.as_str();
+    let ended = of_stream(name.into(), objects::run::run(&route, announcer, stop)).await;
+    ended.map_err(|error| {
+        tracing::error!(stream = name, %error, "a pipeline has stopped");
+        route.local.note_end(&error.to_string());
+        route.status.update(|status| status.reason = error.to_string());
+        error.during(name)
+    })
+}
+
 async fn one(
     config: &Config,
     index: usize,
@@ -149,16 +219,8 @@ async fn one(
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
     let stream = route.stream.clone();
-    let named = |error: Error| if config.pipelines.len() > 1 { error.during(&stream) } else { error };
-    let taken = route.local.taken();
-    let waits = || {
-        tracing::warn!(%stream, "another process of this machine runs a pipeline of this name; standing by; {taken}");
-        status.update(|status| {
-            status.state = State::Standby;
-            status.reason = format!("another process of this machine runs a pipeline of this name; {taken}");
-        });
-    };
-    let ownership = match work::own(&route, &stop, waits).await {
+    let named = |error: Error| if config.names().len() > 1 { error.during(&stream) } else { error };
+    let ownership = match work::own(&route.local, &status, &stop).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 
 use crate::commands::control::{self, Request};
+use crate::commands::local::Local;
+use crate::commands::objects::{ObjectRoute, once};
 use crate::commands::owner;
 use crate::commands::promote;
 use crate::commands::route::Route;
@@ -37,27 +39,34 @@ const LOOK: Duration = Duration::from_millis(250);
 /// result has the first one.
 pub async fn status(config: &Config) -> (Views, Result<()>) {
     let (mut pipelines, mut known) = (Vec::with_capacity(config.pipelines.len()), Ok(()));
-    let looks = join_all(config.pipelines.iter().map(|pipeline| one(config, pipeline))).await;
-    for (pipeline, look) in config.pipelines.iter().zip(looks) {
+    let mut looks = join_all(config.pipelines.iter().map(|pipeline| one(config, pipeline))).await;
+    for pipeline in &config.object_pipelines {
+        looks.push(async { once::status(&ObjectRoute::open(config, pipeline)?).await }.await);
+    }
+    for (name, look) in config.names().into_iter().zip(looks) {
         pipelines.push(match look {
             Ok(view) => view,
             Err(error) => {
                 let reason = error.to_string();
                 known = known.and(Err(error));
-                View { name: pipeline.name.clone(), state: "unknown".into(), reason, ..View::default() }
+                View { name: name.to_owned(), state: "unknown".into(), reason, ..View::default() }
             }
         });
     }
     (Views { pipelines }, known)
 }
 
+/// Returns the status that the running process reports; `None` if no process answers.
+pub(super) async fn ask(local: &Local) -> Result<Option<View>> {
+    let Ok(Some(answer)) = control::ask(local, Request::Status, PATIENCE).await else { return Ok(None) };
+    let other = |_| Error::corrupt("ask the running process: it runs another version of driftless; restart it");
+    serde_json::from_value(answer).map_err(other)
+}
+
 pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
-    // If the process ends before it answers, use the records.
-    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, PATIENCE).await {
-        route.refuse_other_sides()?;
-        return serde_json::from_value(answer)
-            .map_err(|_| Error::corrupt("ask the running process: it runs another version of driftless; restart it"));
+    if let Some(view) = ask(&route.local).await? {
+        return route.refuse_other_sides().map(|()| view);
     }
     let (record, head) = tokio::join!(inspect(&route), head(&route));
     let record = record?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::backends::converters::bodies;
+use crate::commands::local::Local;
 use crate::commands::owner::{self, Ownership};
 use crate::commands::replaced::Replaced;
 use crate::commands::route::Route;
@@ -16,7 +17,7 @@ use crate::engine::clock::RealClock;
 use crate::engine::diff::verify::Sides;
 use crate::engine::lane::host::ThreadHost;
 use crate::engine::pipeline::{Keep, Pipeline, Settings};
-use crate::engine::status::Shared;
+use crate::engine::status::{Shared, State};
 use crate::error::{Error, Result};
 use crate::model::{Layout, Owner};
 
@@ -97,20 +98,25 @@ pub(super) fn sides(route: &Route, patience: Duration) -> Result<Sides> {
     })
 }
 
-/// Makes this process the owner of a pipeline. If another process of this machine is the owner, calls `told` once and
+/// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and
 /// waits.
 ///
 /// # Errors
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
-pub(super) async fn own(route: &Route, stop: &watch::Receiver<bool>, mut told: impl FnMut()) -> Result<Ownership> {
+pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Ownership> {
     let mut waits = false;
     loop {
-        if let Some(ownership) = owner::acquire(&route.local)? {
+        if let Some(ownership) = owner::acquire(local)? {
             return Ok(ownership);
         }
         if !waits {
             waits = true;
-            told();
+            let (stream, taken) = (status.get().name, local.taken());
+            tracing::warn!(%stream, "another process of this machine runs a pipeline of this name; standing by; {taken}");
+            status.update(|status| {
+                status.state = State::Standby;
+                status.reason = format!("another process of this machine runs a pipeline of this name; {taken}");
+            });
         }
         let mut stop = stop.clone();
         tokio::select! {

@@ -4,6 +4,7 @@
 //! line and the key. It never shows a value, because connection strings contain passwords. `docs/configuration.md`
 //! describes every key.
 
+mod objects;
 mod pipeline;
 mod rules;
 mod side;
@@ -12,6 +13,7 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+pub use objects::ObjectPipeline;
 pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
 
 use crate::error::{Error, Result};
@@ -21,11 +23,13 @@ use crate::yaml::{Context, Outside, Process, Section, expand};
 /// The contents of a configuration file. A few fields come from the command line.
 #[derive(Debug)]
 pub struct Config {
-    /// The pipelines of the file. There is at least one, and their names differ.
+    /// The pipelines that copy rows.
     pub pipelines: Vec<Pipeline>,
+    /// The pipelines that copy objects. Both lists together have at least one pipeline, and all names differ.
+    pub object_pipelines: Vec<ObjectPipeline>,
     /// The directory for journals and local state.
     pub state_dir: PathBuf,
-    /// Bytes of memory for changes in flight, for all pipelines together.
+    /// Bytes of memory for changes in flight, for all of `pipelines` together.
     pub memory: u64,
     /// The address for `/metrics`, `/livez`, `/readyz` and `/status.json` while `run` is active; `None` if switched
     /// off.
@@ -42,6 +46,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the names of all pipelines.
+    pub fn names(&self) -> Vec<&str> {
+        let objects = self.object_pipelines.iter().map(|pipeline| pipeline.name.as_str());
+        self.pipelines.iter().map(|pipeline| pipeline.name.as_str()).chain(objects).collect()
+    }
+
     /// Returns how many bytes of memory the changes of one pipeline may use.
     pub fn memory_of_one(&self) -> usize {
         usize::try_from(self.memory / self.pipelines.len().max(1) as u64).unwrap_or(usize::MAX)
@@ -51,6 +61,8 @@ impl Config {
 /// LIMIT: smallest value of `memory` in bytes. With less, the fixed costs of a pipeline (connections, buffers of 16
 /// KiB) leave no room for changes.
 const LEAST_MEMORY: u64 = 16 << 20;
+/// LIMIT: bytes of memory for the objects of one pipeline. That is six parts of large objects in flight.
+const MOST_FOR_OBJECTS: u64 = 48 << 20;
 
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
@@ -77,26 +89,39 @@ pub fn parse(file: &str, text: &str, outside: &dyn Outside) -> Result<Config> {
     let top = Section::new(&context, "", &tree)?;
     let mut whole = Whole::default();
     whole.read(&top)?;
-    let mut pipelines = match top.own("pipelines") {
-        None => vec![pipeline::read(&top)?],
+    match top.own("pipelines") {
+        None => whole.add(&top)?,
         Some(list) => several(&context, &top, list, &mut whole)?,
-    };
+    }
     top.finish()?;
+    let (mut pipelines, mut object_pipelines) = (whole.pipelines, whole.object_pipelines);
     pipeline::distinct(file, &pipelines)?;
     pipeline::shared(&mut pipelines);
-    Ok(Config {
+    objects::announcers(file, &object_pipelines, &pipelines)?;
+    let memory = whole.memory.unwrap_or(256 << 20);
+    let share = MOST_FOR_OBJECTS.min(memory / (pipelines.len() + object_pipelines.len()) as u64);
+    object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
+    let config = Config {
+        memory: memory - share * object_pipelines.len() as u64,
         pipelines,
+        object_pipelines,
         state_dir: whole.state_dir.unwrap_or_else(|| "driftless-state".into()),
-        memory: whole.memory.unwrap_or(256 << 20),
         is_listen_chosen: whole.listen.is_some(),
         listen: whole.listen.unwrap_or(Some(SocketAddr::from(([127, 0, 0, 1], 9464)))),
         notes: context.notes.into_inner(),
         overwrite_live_cluster: false,
         replace_copy: false,
-    })
+    };
+    let names = config.names();
+    if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
+        return Err(Error::config(format!(
+            "read {file}: two pipelines are called `{name}`; give each a `name` of its own"
+        )));
+    }
+    Ok(config)
 }
 
-fn several(context: &Context<'_>, top: &Section<'_>, list: &tree::Node, whole: &mut Whole) -> Result<Vec<Pipeline>> {
+fn several(context: &Context<'_>, top: &Section<'_>, list: &tree::Node, whole: &mut Whole) -> Result<()> {
     let Value::List(nodes) = &list.value else {
         return Err(top.wrong("pipelines", format!("must be a list of pipelines, found {}", list.value.name())));
     };
@@ -108,26 +133,35 @@ fn several(context: &Context<'_>, top: &Section<'_>, list: &tree::Node, whole: &
             return Err(top.wrong(key, "cannot be set beside `pipelines`; move it into a pipeline of that list"));
         }
     }
-    let mut pipelines = Vec::with_capacity(nodes.len());
     for node in nodes {
         let section = Section::new(context, "pipelines", node)?.or_else(top);
         whole.read(&section)?;
-        pipelines.push(pipeline::read(&section)?);
+        whole.add(&section)?;
         section.finish()?;
     }
-    Ok(pipelines)
+    Ok(())
 }
 
-/// Keys that belong to the process, not to one pipeline. They may be at the top of the file or in a pipeline. There is
-/// only one process, so different values are an error.
+/// The pipelines, and the keys that belong to the process. Those keys may be at the top of the file or in a pipeline.
+/// There is only one process, so different values are an error.
 #[derive(Default)]
 struct Whole {
+    pipelines: Vec<Pipeline>,
+    object_pipelines: Vec<ObjectPipeline>,
     state_dir: Option<PathBuf>,
     memory: Option<u64>,
     listen: Option<Option<SocketAddr>>,
 }
 
 impl Whole {
+    fn add(&mut self, section: &Section<'_>) -> Result<()> {
+        match objects::is_wanted(section)? {
+            true => self.object_pipelines.push(objects::read(section)?),
+            false => self.pipelines.push(pipeline::read(section)?),
+        }
+        Ok(())
+    }
+
     fn read(&mut self, section: &Section<'_>) -> Result<()> {
         let state_dir = section.text("state_dir")?.map(PathBuf::from);
         if state_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {

@@ -114,11 +114,7 @@ const MAX_PARALLEL: i64 = 1024;
 pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     let src = side::read(section, Side::Source)?;
     let dst = side::read(section, Side::Sink)?;
-    let name = match section.own("name") {
-        Some(_) => section.text("name")?.unwrap_or_default(),
-        None => default_name(&*src, &*dst),
-    };
-    valid_name(&name).map_err(|why| section.wrong("name", why))?;
+    let name = read_name(section, || default_name(&*src, &*dst))?;
     together(section, &*src, &*dst)?;
     let (lanes, journal) = (lanes(section)?, journal(section, &*src)?);
     if let (Lanes::Fixed(2..), Some(why)) = (lanes, one_lane(&*src, &journal)) {
@@ -145,6 +141,16 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
         src,
         dst,
     })
+}
+
+/// Reads the key `name`.
+pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String) -> Result<String> {
+    let name = match section.own("name") {
+        Some(_) => section.text("name")?.unwrap_or_default(),
+        None => default(),
+    };
+    valid_name(&name).map_err(|why| section.wrong("name", why))?;
+    Ok(name)
 }
 
 fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
@@ -276,8 +282,7 @@ pub(super) fn shared(pipelines: &mut [Pipeline]) {
     }
 }
 
-/// Fails if two pipelines have the same name, or if two pipelines with the same source have different `journal`
-/// settings.
+/// Fails if two pipelines with the same source have different `journal` settings.
 pub(super) fn distinct(file: &str, pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         if let Some(earlier) =
@@ -288,10 +293,6 @@ pub(super) fn distinct(file: &str, pipelines: &[Pipeline]) -> Result<()> {
                 "`{one}` and `{other}` read the same source and share its journal, but their `journal` settings \
                  differ; set `journal` once at the top of the file, or make both equal"
             );
-            return Err(Error::config(format!("read {file}: {what}")));
-        }
-        if pipelines[..i].iter().any(|earlier| earlier.name == later.name) {
-            let what = format!("two pipelines are called `{}`; give each a `name` of its own", later.name);
             return Err(Error::config(format!("read {file}: {what}")));
         }
     }

@@ -150,6 +150,14 @@ pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration
     }
 }
 
+/// Reports that a pipeline could not list or copy objects, and retries.
+pub fn objects_failed(stream: &str, error: &Error, failures: u32) {
+    counter!(names::RETRIES, "stream" => stream.to_owned()).increment(1);
+    if is_named(failures) {
+        tracing::warn!(stream, %error, "objects could not be copied; retrying");
+    }
+}
+
 /// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
 pub fn answers_again(stream: &str, side: &str, away: Duration) {
     tracing::info!(stream, seconds = away.as_secs(), "the {side} answers again");

@@ -32,6 +32,8 @@ mod gone;
 mod journal;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod live;
+#[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+mod objects;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod overflow;

@@ -134,7 +134,8 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
         "has",
     ];
     let mut keys = BTreeSet::new();
-    let settings = files(&["src/backends"], ".rs").into_iter().filter(|file| file.path.ends_with("/settings.rs"));
+    let settings =
+        files(&["src/backends", "src/objects"], ".rs").into_iter().filter(|file| file.path.ends_with("/settings.rs"));
     for file in files(&["src/config", "src/yaml"], ".rs").into_iter().chain(settings) {
         // Keys in tests do not count.
         let text = file.text.split("#[cfg(test)]").next().unwrap();

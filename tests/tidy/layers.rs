@@ -34,10 +34,14 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
             [CONTRACTS, &["backends::endpoint", "telemetry", "yaml"]].concat()
         }
         "backends" if module.len() == 3 && module[2] == "convert" => [CONTRACTS, &["backends::converters"]].concat(),
-        "backends" => [CONTRACTS, &["backends::conditional", "backends::tail", "telemetry", "tls", "yaml"]].concat(),
+        "backends" => {
+            [CONTRACTS, &["backends::conditional", "backends::tail", "aws", "telemetry", "tls", "yaml"]].concat()
+        }
         "journal" => [CONTRACTS, &["journal", "telemetry"]].concat(),
         "filter" => [CONTRACTS, &["filter", "telemetry"]].concat(),
         "audit" => [CONTRACTS, &["audit"]].concat(),
+        "objects" => [CONTRACTS, &["objects", "aws", "yaml"]].concat(),
+        "aws" => vec!["error", "model"],
         "listen" => vec!["listen"],
         "tls" => vec!["error"],
         // The configuration knows which rules a filter can have, but not how the filter applies them.
@@ -51,12 +55,14 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
             "backends::endpoint",
             "filter::rules",
             "filter::classes",
+            "objects::layout",
+            "objects::settings",
         ],
         "yaml" => vec!["yaml", "error", "model"],
         "commands" => [
             CONTRACTS,
             &["commands", "engine", "filter", "backends::endpoint", "backends::converters", "journal", "config"],
-            &["audit", "telemetry", "yaml"],
+            &["audit", "objects", "telemetry", "yaml"],
         ]
         .concat(),
         "cli" => return None,
@@ -268,8 +274,8 @@ fn is_pure(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap();
     path.starts_with("src/model/")
         || path == "src/convert.rs"
-        || path == "src/ledger.rs"
         || path == "src/audit/conversion.rs"
+        || ["src/ledger.rs", "src/objects/layout.rs", "src/commands/objects/schedule.rs"].contains(&path)
         || (path.starts_with("src/filter/") && name != "edge.rs")
         || (path.starts_with("simulator/src/") && !["main.rs", "server.rs"].contains(&name))
         || path.strip_prefix("src/engine/").is_some_and(|name| ENGINE.contains(&name))
@@ -329,6 +335,8 @@ const SPAWNERS: &[(&str, &str)] = &[
     ("src/commands/", "one task per pipeline"),
     ("src/journal/relay/", "a capture runs whether or not a stream follows it, and waiting for a disk blocks"),
     ("src/journal/past/", "reading a disk blocks"),
+    ("src/objects/pass.rs", "checksums of several objects are computed at once"),
+    ("src/objects/folder.rs", "reading and writing files blocks"),
     ("src/listen.rs", "connections are handled in parallel"),
     ("src/backends/sqlite/store.rs", "reading a file blocks"),
     ("src/backends/sqlite/tail.rs", "a file is watched, which blocks"),

@@ -1,46 +1,28 @@
 //! Connects to one table of one AWS account, and sends requests with retries. Everything on one side of a pipeline
 //! shares the connection.
 //!
-//! Region and credentials come from the configuration. If they are not set there, they come from the places that AWS's
-//! own programs use: the environment, shared files, a web identity (IRSA), the role of the container, or that of the
-//! machine.
-//!
-//! Each side of a pipeline has its own region and credentials. If a side names a profile, its credentials come only
-//! from there, because those in the environment may be meant for the other side. If profile and environment name
-//! different regions, `region` must be set.
-//!
-//! The credentials are loaded once before the first request. So driftless does not mistake missing credentials for an
-//! outage. The client's own retries are off. This module decides what to retry and how fast; for a commit, the lane's
-//! writer decides.
+//! The client's own retries are off. This module decides what to retry and how fast; for a commit, the lane's writer
+//! decides.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use aws_config::default_provider::credentials::DefaultCredentialsChain;
-use aws_config::environment::EnvironmentVariableRegionProvider;
-use aws_config::meta::region::ProvideRegion;
-use aws_config::profile::{ProfileFileCredentialsProvider, ProfileFileRegionProvider};
-use aws_config::provider_config::ProviderConfig;
+use aws_config::SdkConfig;
 use aws_config::retry::RetryConfig;
-use aws_config::sts::AssumeRoleProvider;
 use aws_config::timeout::TimeoutConfig;
-use aws_config::{BehaviorVersion, SdkConfig};
-use aws_credential_types::provider::future;
 use aws_sdk_dynamodb::Client;
-use aws_sdk_dynamodb::config::{Credentials, ProvideCredentials, Region, SharedCredentialsProvider};
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
-use aws_types::service_config::ServiceConfigKey;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use super::fault::{Cause, cause, fault, of_credentials};
+use super::fault::{Cause, cause, fault};
 use super::options::Options;
 use super::pace::Pace;
-use super::way::{Way, parts};
+use super::way::Way;
+use crate::aws::{Account, endpoint, find, parts};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
-use crate::model::is_loopback;
 
 /// LIMIT: how long a request may take. The service usually answers within about ten milliseconds, and sends a page of 1
 /// MB within a few hundred.
@@ -136,7 +118,7 @@ impl Access {
     /// Returns the region and the credentials. Looks for them on first use.
     async fn found(&self) -> Result<&SdkConfig> {
         // Boxed, because the future that finds credentials is large.
-        self.0.found.get_or_try_init(|| Box::pin(find(self.options()))).await
+        self.0.found.get_or_try_init(|| Box::pin(async { find(&account(self.options())).await })).await
     }
 
     /// Returns the region that requests go to.
@@ -190,7 +172,7 @@ impl Access {
                 .interceptor(self.0.way.clone())
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts());
-            config.set_endpoint_url(endpoint(found, options, options.endpoint.as_ref(), "DynamoDB")?);
+            config.set_endpoint_url(endpoint(found, &account(options), options.endpoint.as_ref(), "DynamoDB")?);
             Ok(Client::from_conf(config.build()))
         };
         self.0.client.get_or_try_init(make).await
@@ -206,7 +188,7 @@ impl Access {
                 .timeout_config(timeouts());
             let of_table = options.endpoint.as_ref().filter(|url| has_streams(url));
             let named = options.streams_endpoint.as_ref().or(of_table);
-            let place = endpoint(found, options, named, "DynamoDB Streams")?;
+            let place = endpoint(found, &account(options), named, "DynamoDB Streams")?;
             // AWS_ENDPOINT_URL names one address for all services. If that is AWS's own address for tables, it serves
             // no streams, and driftless uses the region's own address for them.
             let place = place.filter(|url| options.streams_endpoint.is_some() || has_streams(url));
@@ -285,138 +267,9 @@ pub fn passes(cause: Cause) -> bool {
     )
 }
 
-async fn find(options: &Options) -> Result<SdkConfig> {
-    let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12());
-    if let Some(region) = region(options).await? {
-        loader = loader.region(region);
-    }
-    if let Some(profile) = &options.profile {
-        loader = loader.profile_name(profile);
-    }
-    if let Some((id, secret)) = &options.keys {
-        loader = loader.credentials_provider(Credentials::new(id, secret, None, None, "configuration"));
-    }
-    let mut found = loader.load().await;
-    match found.region() {
-        None => {
-            return Err(Error::config(format!(
-                "reach table {}: no region is known; set `region`, or AWS_REGION in the environment",
-                options.table
-            )));
-        }
-        Some(region) if options.region.is_none() => {
-            tracing::info!(table = options.table, %region, "`region` is not set; using this region");
-        }
-        Some(_) => {}
-    }
-    let by = |found: SdkConfig, provider| found.into_builder().credentials_provider(provider).build();
-    if options.keys.is_none() {
-        let fresh = Fresh { profile: options.profile.clone(), region: found.region().cloned() };
-        found = by(found, SharedCredentialsProvider::new(fresh));
-    }
-    if let Some(role) = &options.role_arn {
-        endpoint(&found, options, None, "STS")?;
-        let role = AssumeRoleProvider::builder(role).session_name("driftless").configure(&found).build().await;
-        found = by(found, SharedCredentialsProvider::new(role));
-    }
-    prove(&found, options).await?;
-    Ok(found)
-}
-
-/// Loads credentials from the environment, the shared files and the machine each time the client needs them. The
-/// client's own providers read a file only once. So they would use old session credentials until those expire, even if
-/// the file has new ones in time.
-#[derive(Debug)]
-struct Fresh {
-    profile: Option<String>,
-    region: Option<Region>,
-}
-
-impl ProvideCredentials for Fresh {
-    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
-    where
-        Self: 'a,
-    {
-        future::ProvideCredentials::new(async {
-            let place = ProviderConfig::without_region().with_region(self.region.clone());
-            match &self.profile {
-                // Do not use the default chain here: it prefers the environment's credentials to those of the profile.
-                Some(profile) => {
-                    let profile = ProfileFileCredentialsProvider::builder().profile_name(profile).configure(&place);
-                    profile.build().provide_credentials().await
-                }
-                None => {
-                    // Without this region the chain would look for one, and ask the machine's metadata each time.
-                    let chain = DefaultCredentialsChain::builder().configure(place).region(self.region.clone());
-                    chain.build().await.provide_credentials().await
-                }
-            }
-        })
-    }
-}
-
-/// Returns the configured region, or that of the configured profile. `None` if the AWS library must look for one.
-async fn region(options: &Options) -> Result<Option<Region>> {
-    let (None, Some(profile)) = (&options.region, &options.profile) else {
-        return Ok(options.region.clone().map(Region::new));
-    };
-    let own = ProfileFileRegionProvider::builder().profile_name(profile).build().region().await;
-    let around = EnvironmentVariableRegionProvider::new().region().await;
-    match (&own, &around) {
-        // Do not guess: a copy in the wrong region goes unnoticed until it is needed.
-        (Some(own), Some(around)) if own != around => Err(Error::config(format!(
-            "reach table {}: profile {profile} names region {own}, but the environment names {around}; set `region`",
-            options.table
-        ))),
-        _ => Ok(own),
-    }
-}
-
-/// Loads the credentials once, and fails if there are none.
-async fn prove(found: &SdkConfig, options: &Options) -> Result<()> {
-    let attempt = format!("find credentials for table {}", options.table);
-    let why = match (&options.role_arn, &options.profile) {
-        (Some(role), _) => {
-            format!("role {role} cannot be assumed; check `role_arn`, its trust policy, and your own credentials")
-        }
-        (None, Some(profile)) => {
-            format!("profile {profile} has no credentials; check `profile`, ~/.aws/config and ~/.aws/credentials")
-        }
-        (None, None) => {
-            "found none; set `profile`, or set AWS_* in the environment, or give the machine a role".to_owned()
-        }
-    };
-    let provider = found.credentials_provider().ok_or_else(|| Error::config(format!("{attempt}: {why}")))?;
-    match timeout(PATIENCE, provider.provide_credentials()).await {
-        Ok(given) => given.map(drop).map_err(|error| of_credentials(&attempt, &why, &error)),
-        // A `credential_process` may wait for a person's input.
-        Err(_) => Err(Error::transient(format!("{attempt}: no answer within {} seconds", PATIENCE.as_secs()))),
-    }
-}
-
-/// Returns the address for requests to `service`; `None` for the region's own address. `named` is the address from the
-/// configuration, which was checked when it was read. If it is `None`, the environment or the profile may name one.
-fn endpoint(found: &SdkConfig, options: &Options, named: Option<&String>, service: &str) -> Result<Option<String>> {
-    if let Some(named) = named {
-        return Ok(Some(named.clone()));
-    }
-    let key = ServiceConfigKey::builder().service_id(service).env("AWS_ENDPOINT_URL").profile("endpoint_url").build();
-    let key = key.map_err(|_| Error::bug("look for an endpoint: the key for the lookup is incomplete"))?;
-    let own = found.service_config().and_then(|places| places.load_config(key));
-    let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
-    if !options.insecure && is_clear(&url) {
-        return Err(Error::config(format!(
-            "reach table {}: for {service}, AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile names \
-             another machine with `http://`, which sends secrets unencrypted; use `https://`, or set `insecure: true`",
-            options.table
-        )));
-    }
-    Ok(Some(url))
-}
-
-/// Whether requests to `url` would send secrets unencrypted to another machine.
-fn is_clear(url: &str) -> bool {
-    parts(url).is_some_and(|(scheme, address)| scheme.eq_ignore_ascii_case("http") && !is_loopback(address))
+fn account(options: &Options) -> Account {
+    let Options { table, region, profile, role_arn, keys, insecure, .. } = options.clone();
+    Account { resource: format!("table {table}"), region, profile, role_arn, keys, insecure }
 }
 
 /// The ends of AWS's own host names, in each of AWS's partitions.
@@ -454,32 +307,6 @@ fn timeouts() -> TimeoutConfig {
 mod tests {
     use super::*;
 
-    /// The environment says where AWS's files are, and all tests of a process share one environment. So this test runs
-    /// itself in a new process.
-    #[test]
-    fn changed_credentials_file_is_read_again() {
-        const FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
-        let write = |path: &std::path::Path, id: &str| {
-            std::fs::write(path, format!("[p]\naws_access_key_id = {id}\naws_secret_access_key = s\n")).unwrap();
-        };
-        let Some(path) = std::env::var_os(FILE).filter(|_| std::env::var_os("DRIFTLESS_FRESH").is_some()) else {
-            let file = tempfile::NamedTempFile::new().unwrap();
-            let name = "changed_credentials_file_is_read_again";
-            let mut again = std::process::Command::new(std::env::current_exe().unwrap());
-            let output = again.arg(name).env(FILE, file.path()).env("DRIFTLESS_FRESH", "1").output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout);
-            assert!(output.status.success() && said.contains("1 passed"), "{said}");
-            return;
-        };
-        let fresh = Fresh { profile: Some("p".into()), region: None };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        for id in ["first", "second"] {
-            write(path.as_ref(), id);
-            let given = runtime.block_on(fresh.provide_credentials()).unwrap();
-            assert_eq!(given.access_key_id(), id);
-        }
-    }
-
     #[test]
     fn aws_endpoints_without_streams_are_detected() {
         for (url, has) in [
@@ -495,20 +322,6 @@ mod tests {
             ("https://notamazonaws.com", true),
         ] {
             assert_eq!(has_streams(url), has, "{url}");
-        }
-    }
-
-    #[test]
-    fn plain_http_to_another_machine_is_detected() {
-        for (url, clear) in [
-            ("http://10.0.0.1:8000", true),
-            ("HTTP://example.com/localhost", true),
-            ("http://localhost:80@example.com", true),
-            ("http://localhost:8000/", false),
-            ("http://[::1]:8000", false),
-            ("https://example.com", false),
-        ] {
-            assert_eq!(is_clear(url), clear, "{url}");
         }
     }
 }

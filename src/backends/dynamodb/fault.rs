@@ -5,16 +5,13 @@
 //! Any other error shows only the call and the code. The client's message about an unreadable answer is left out, too.
 //! Its message about a connection contains no data, so our error shows the innermost cause.
 
-use std::any::{Any, type_name};
 use std::error::Error as StdError;
 use std::time::Duration;
 
 use aws_credential_types::provider::error::CredentialsError;
-use aws_sdk_dynamodb::config::http::HttpResponse;
-use aws_sdk_dynamodb::error::{ConnectorError, ProvideErrorMetadata, SdkError};
-use aws_sdk_sts::operation::assume_role::AssumeRoleError;
-use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIdentityError;
+use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 
+use crate::aws::fault::{DENIED, answered, because, behind, chain, status};
 use crate::error::{Error, Fault, root_cause};
 
 /// The cause of an error, for callers that react differently to some causes.
@@ -80,10 +77,6 @@ where
     }
 }
 
-fn status<R: 'static>(raw: &R) -> Option<u16> {
-    (raw as &dyn Any).downcast_ref::<HttpResponse>().map(|answer| answer.status().as_u16())
-}
-
 /// Returns the cause for an error code of the service, or for the code of a reason in a canceled transaction.
 pub fn of_code(code: &str, message: &str) -> Cause {
     match code {
@@ -98,7 +91,7 @@ pub fn of_code(code: &str, message: &str) -> Cause {
         "TransactionConflictException" | "TransactionConflict" | "TransactionInProgressException" => Cause::Conflict,
         "TransactionCanceledException" => Cause::Canceled,
         "ConditionalCheckFailedException" | "ConditionalCheckFailed" => Cause::ConditionFailed,
-        "AccessDeniedException" | "AccessDenied" | "NotAuthorized" => Cause::Denied,
+        _ if DENIED.contains(&code) => Cause::Denied,
         // The clock of this machine or of the service is off by minutes. The client learns the difference from this
         // answer, and corrects the time of the next request.
         "InvalidSignatureException"
@@ -168,66 +161,6 @@ impl Unfit {
     }
 }
 
-/// Returns `error` and its causes.
-fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
-}
-
-/// Returns the first error of type `E` among `error` and its causes.
-fn behind<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a E> {
-    chain(error).find_map(|error| error.downcast_ref())
-}
-
-/// Part of the client's message if a profile needs a feature that is not built in. The client has no error type for
-/// that.
-const LEFT_OUT: &str = "cargo feature(s) enabled";
-
-/// Whether there are no credentials because the profile is for people who sign in, by IAM Identity Center or by `aws
-/// login`.
-fn signs_in(error: &CredentialsError) -> bool {
-    chain(error).skip(1).any(|error| error.to_string().contains(LEFT_OUT))
-}
-
-/// Whether STS was asked for a role, and was unavailable or throttled the request.
-fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> bool {
-    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return false };
-    said.raw().status().is_server_error() || of_code(said.err().code().unwrap_or_default(), "") == Cause::Throttled
-}
-
-/// Translates the error if no credentials can be loaded at the start. Only a person can fix that, unless the provider
-/// of the credentials does not answer. `why` tells this person what to check.
-pub fn of_credentials(attempt: &str, why: &str, error: &CredentialsError) -> Error {
-    let silent = behind::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
-    let busy = is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
-    if silent || busy || matches!(error, CredentialsError::ProviderTimedOut(_)) {
-        let told = Error::transient(format!("{attempt}: the credentials provider does not answer"));
-        return because(told, behind::<ConnectorError>(error).map(|said| root_cause(said)));
-    }
-    if signs_in(error) {
-        return Error::config(format!(
-            "{attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless cannot do; set \
-             `profile` to a new profile with `credential_process = aws configure export-credentials --profile NAME`, \
-             where NAME is the old profile"
-        ));
-    }
-    let said = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
-    because(Error::refused(format!("{attempt}: {why}")), said)
-}
-
-/// Adds the cause `said` to the error `told`, if the cause is known.
-fn because(told: Error, said: Option<String>) -> Error {
-    match said {
-        Some(said) => told.because(said),
-        None => told,
-    }
-}
-
-/// Returns what STS said when it refused a role; `None` for any other error.
-fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
-    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return None };
-    Some(answered(said.err(), said.raw()))
-}
-
 /// Translates an error of the AWS client. `attempt` says what was being done.
 pub fn fault<E, R>(attempt: &str, error: &SdkError<E, R>) -> Error
 where
@@ -242,23 +175,6 @@ where
         _ => by_system(error),
     };
     because(of_cause(attempt, cause), said)
-}
-
-/// Returns the part of an answer that may be shown: the call and the code, or who lacks which permission.
-fn answered<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
-    let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let code = error.code().filter(is_word);
-    if let Some(message) = error.message().filter(|_| code.is_some_and(|code| of_code(code, "") == Cause::Denied)) {
-        // `User: arn:… is not authorized to perform: dynamodb:… on resource: arn:…`
-        return message.to_owned();
-    }
-    // Each call has its own error type, such as `…::query::QueryError`.
-    let call = type_name::<E>().rsplit("::").next().and_then(|name| name.strip_suffix("Error")).unwrap_or("it");
-    match (code, status(raw)) {
-        (Some(code), _) => format!("{call} was answered with {code}"),
-        (None, Some(status)) => format!("{call} was answered with HTTP status {status}"),
-        (None, None) => format!("{call} was answered without a code"),
-    }
 }
 
 /// Works like [`fault`], for callers that know only the cause.

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::options::{Options, Role};
+use crate::aws::partition;
 use crate::model::Layout;
 
 /// What an auth server does with its table and the table's stream. Source: "DynamoDB backend" in Teleport's reference.
@@ -41,18 +42,8 @@ pub fn server_policy(options: &Options) -> Value {
 /// account, and to every region if none is configured.
 fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
-    let partition = match region {
-        region if region.starts_with("cn-") => "aws-cn",
-        region if region.starts_with("us-gov-") => "aws-us-gov",
-        region if region.starts_with("eusc-") => "aws-eusc",
-        region if region.starts_with("us-iso-") => "aws-iso",
-        region if region.starts_with("us-isob-") => "aws-iso-b",
-        region if region.starts_with("eu-isoe-") => "aws-iso-e",
-        region if region.starts_with("us-isof-") => "aws-iso-f",
-        _ => "aws",
-    };
     let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();
-    let resource = format!("arn:{partition}:dynamodb:{region}:*:table/{table}");
+    let resource = format!("arn:{}:dynamodb:{region}:*:table/{table}", partition(region));
     json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
 }
 

@@ -10,6 +10,8 @@ use aws_sdk_dynamodb::config::interceptors::BeforeTransmitInterceptorContextRef;
 use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
 use hyper_util::client::proxy::matcher::Matcher;
 
+use crate::aws::parts;
+
 /// The address of a client's last request, without its path.
 #[derive(Clone, Debug, Default)]
 pub struct Way(Arc<Mutex<Option<String>>>);
@@ -30,13 +32,6 @@ fn proxy(url: &str, rules: &Matcher) -> Option<String> {
     let found = rules.intercept(&url.parse().ok()?)?;
     let port = found.uri().port().map(|port| format!(":{port}")).unwrap_or_default();
     Some(format!("{}{port}", found.uri().host()?))
-}
-
-/// Splits a URL into its scheme and its host with port.
-pub fn parts(url: &str) -> Option<(&str, &str)> {
-    let (scheme, rest) = url.split_once("://")?;
-    let address = rest.split(['/', '?', '#']).next().and_then(|place| place.rsplit('@').next());
-    Some((scheme, address.unwrap_or_default()))
 }
 
 impl Intercept for Way {

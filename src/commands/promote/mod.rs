@@ -18,7 +18,8 @@ use serde_json::{Map, Value};
 
 use crate::backends::converters::bodies;
 use crate::commands::cluster::{self, Contents};
-use crate::commands::promote::bring_over::{bring_over, own, stop_others};
+pub(super) use crate::commands::promote::bring_over::own;
+use crate::commands::promote::bring_over::{bring_over, stop_others};
 use crate::commands::promote::seal::{drop_slot, release, seal, sink};
 use crate::commands::route::Route;
 use crate::commands::view::was_consistent;
@@ -30,6 +31,7 @@ use crate::error::{Error, Result};
 use crate::filter::classes::Class;
 use crate::filter::rules::Rules;
 use crate::model::{Layout, Micros, StreamRecord};
+use crate::objects::layout::Layout as ObjectLayout;
 
 mod bring_over;
 pub mod mark;
@@ -81,6 +83,9 @@ pub struct Receipt {
     /// What the copy holds.
     #[serde(flatten)]
     pub contents: Contents,
+    /// What the copy holds, if the pipeline copies objects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objects: Option<Objects>,
     /// The section `storage:` with which auth servers use the copy. Contains no password.
     #[serde(default)]
     pub storage: Map<String, Value>,
@@ -101,6 +106,15 @@ pub struct Receipt {
     pub with: Vec<String>,
 }
 
+/// The objects in a copy.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Objects {
+    /// The URI of the copy.
+    pub uri: String,
+    /// Number of objects of the source, if `promote` has found all of them in the copy; null otherwise.
+    pub count: Option<u64>,
+}
+
 /// Says what a promotion of this pipeline would do. Changes nothing.
 ///
 /// # Errors
@@ -108,7 +122,7 @@ pub struct Receipt {
 pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let begun = Instant::now();
     let route = Route::open(config, pipeline)?;
-    let mut receipt = begin(pipeline);
+    let mut receipt = begin(config, pipeline);
     if let Some(mark) = mark::read(&route).await? {
         let known: Receipt = serde_json::from_str(&mark.receipt).unwrap_or_default();
         let promoted_at = Some(time(mark.at));
@@ -168,7 +182,7 @@ async fn contents(route: &Route) -> Result<Contents> {
 }
 
 /// Returns a receipt that says how auth servers use the destination.
-fn begin(pipeline: &Pipeline) -> Receipt {
+fn begin(config: &Config, pipeline: &Pipeline) -> Receipt {
     let mut receipt = Receipt { pipeline: pipeline.name.clone(), ..Receipt::default() };
     if pipeline.dst.layout() == Layout::Teleport {
         let kind = ("type", pipeline.dst.backend().to_string().into());
@@ -176,8 +190,33 @@ fn begin(pipeline: &Pipeline) -> Receipt {
         receipt.storage = keys.map(|(key, value)| (key.to_owned(), value)).collect();
         let values = pipeline.dst.chart_values().into_iter();
         receipt.chart_values = values.map(|(key, value)| (key.to_owned(), value)).collect();
+        other_backends(config, &mut receipt);
     }
     receipt
+}
+
+/// Adds the settings with which auth servers use the copies of their audit events and recordings.
+fn other_backends(config: &Config, receipt: &mut Receipt) {
+    let tables = config.pipelines.iter().filter(|one| one.is_audit).filter_map(|one| one.dst.audit_uri());
+    let copies = |layout| config.object_pipelines.iter().map(|one| &one.dst).filter(move |dst| dst.layout == layout);
+    let events: Vec<String> = tables.chain(copies(ObjectLayout::AuditLog).map(|dst| dst.uri.clone())).collect();
+    let recordings = copies(ObjectLayout::Recordings).next();
+    if !receipt.chart_values.is_empty() {
+        let table = events.iter().find_map(|uri| uri.strip_prefix("dynamodb://")?.split('?').next());
+        let bucket = recordings.and_then(|dst| Some(dst.to_string().strip_prefix("s3://")?.to_owned()));
+        let values = [("aws.auditLogTable", table.map(str::to_owned)), ("aws.sessionRecordingBucket", bucket)];
+        receipt.chart_values.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+    }
+    // Athena's URI also names a topic, a queue and a table, which driftless does not know.
+    if let Some(athena) = copies(ObjectLayout::Athena).next() {
+        let what = format!(
+            "in `audit_events_uri`, use an Athena topic, queue and table of this region, and `locationS3={athena}`"
+        );
+        receipt.warnings.push(what);
+    } else if !events.is_empty() {
+        receipt.storage.insert("audit_events_uri".to_owned(), events.into());
+    }
+    receipt.storage.extend(recordings.map(|dst| ("audit_sessions_uri".to_owned(), dst.uri.as_str().into())));
 }
 
 /// Notes what the pipeline's rules have kept out of the copy.

@@ -16,6 +16,8 @@ mod fresh;
 mod full;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod kills;
+#[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+mod objects;
 #[cfg(feature = "postgresql")]
 mod page;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]

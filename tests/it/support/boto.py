@@ -1,4 +1,4 @@
-# Makes calls of boto3's DynamoDB client: one JSON line for each request and response. Bytes are {"bytes": "<base64>"}.
+# Makes calls of a boto3 client: one JSON line for each request and response. Bytes are {"bytes": "<base64>"}.
 import base64, json, sys
 
 import boto3
@@ -6,8 +6,8 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 client = boto3.client(
-    "dynamodb", endpoint_url=sys.argv[1], region_name="us-east-1", aws_access_key_id="test",
-    aws_secret_access_key="test", config=Config(retries={"max_attempts": 5}))
+    sys.argv[2], endpoint_url=sys.argv[1], region_name="us-east-1", aws_access_key_id="test",
+    aws_secret_access_key="planted-aws-secret", config=Config(retries={"max_attempts": 5}))
 
 
 def inward(value):

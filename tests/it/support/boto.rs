@@ -61,12 +61,17 @@ pub fn name(hint: &str) -> String {
 }
 
 impl Boto {
-    /// Starts a client of the server at `url`.
+    /// Starts a client of the DynamoDB server at `url`.
     pub fn at(url: &str) -> Self {
+        Self::of("dynamodb", url)
+    }
+
+    /// Starts a client of the AWS service `service` at `url`.
+    pub fn of(service: &str, url: &str) -> Self {
         let mut caller = Command::new("setpriv");
         caller.args(["--pdeathsig=KILL", python()]);
         caller.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/support/boto.py"));
-        caller.arg(url).stdin(Stdio::piped()).stdout(Stdio::piped());
+        caller.args([url, service]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = super::dynamodb::outliving(&mut caller);
         let (to, from) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
         Self(Mutex::new(Caller { child, to, from }))

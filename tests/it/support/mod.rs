@@ -17,6 +17,8 @@ pub mod pg;
 #[cfg(any(feature = "dynamodb", feature = "etcd", feature = "postgresql"))]
 pub mod port;
 pub mod program;
+#[cfg(all(feature = "buckets", feature = "dynamodb"))]
+pub mod s3;
 pub mod scale;
 pub mod secrets;
 #[cfg(feature = "dynamodb")]

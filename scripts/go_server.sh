@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Builds the etcd server of the tests once, from its Go module. tests/fixtures/etcd/go.sum pins all of its parts.
+# Builds a server of the tests once, from its Go module: go_server.sh NAME MODULE PACKAGE. tests/fixtures/NAME/go.sum pins
+# all of its parts.
 # If the machine's Go is too old, this script fetches a newer one, and removes it after the build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-fixture=tests/fixtures/etcd
-version=$(sed -n 's,^require go.etcd.io/etcd/server/v3 v,,p' "$fixture/go.mod")
+name=$1 fixture=tests/fixtures/$1 package=$3
+version=$(sed -n "s,^require $2 v,,p" "$fixture/go.mod")
 kept=${CARGO_TARGET_DIR:-target}/fixtures
-server=$kept/etcd-$version
+server=$kept/$name-$version
 [ -x "$server" ] && exit 0
 mkdir -p "$kept"
 kept=$(cd "$kept" && pwd)
-server=$kept/etcd-$version
+server=$kept/$name-$version
 
 work=$(mktemp -d "$kept/go-XXXXXX")
 trap 'chmod -R u+w "$work"; rm -rf "$work"' EXIT
@@ -27,7 +28,7 @@ elif enough "$found" 1.21; then
   export GOTOOLCHAIN=auto
 else
   # An older Go can fetch the same toolchain as an ordinary module, from wherever it fetches modules.
-  echo "fetching Go $wanted for the tests' etcd, for this build only (70 MB)"
+  echo "fetching Go $wanted for the tests' $name server, for this build only (70 MB)"
   module=golang.org/toolchain@v0.0.1-go$wanted.$(go env GOOS)-$(go env GOARCH)
   GOPATH=$work/path go mod download -json "$module" >"$work/toolchain"
   GOROOT=$(sed -n 's/.*"Dir": "\(.*\)".*/\1/p' "$work/toolchain")
@@ -37,10 +38,10 @@ else
   export GOROOT GOTOOLCHAIN=local GOCACHE=$work/cache GOPATH=$work/path
 fi
 
-echo "building etcd $version for the tests (a minute or two, once)"
-if ! (cd "$fixture" && "$go" build -mod=readonly -buildvcs=false -trimpath -ldflags "-s -w" -o "$server.new" .) >"$work/log" 2>&1; then
+echo "building the $name server $version for the tests (a minute or two, once)"
+if ! (cd "$fixture" && "$go" build -mod=readonly -buildvcs=false -trimpath -ldflags "-s -w" -o "$server.new" "$package") >"$work/log" 2>&1; then
   tail -n 20 "$work/log" >&2
-  echo "etcd $version could not be built from $fixture" >&2
+  echo "the $name server $version could not be built from $fixture" >&2
   exit 1
 fi
 mv "$server.new" "$server"

@@ -1,0 +1,99 @@
+//! Translates errors about AWS credentials, and shows the parts of an answer that hold no data.
+
+use std::any::{Any, type_name};
+use std::error::Error as StdError;
+
+use aws_credential_types::provider::error::CredentialsError;
+use aws_sdk_sts::config::http::HttpResponse;
+use aws_sdk_sts::error::{ConnectorError, ProvideErrorMetadata, SdkError};
+use aws_sdk_sts::operation::assume_role::AssumeRoleError;
+use aws_sdk_sts::operation::assume_role_with_web_identity::AssumeRoleWithWebIdentityError;
+
+use crate::error::{Error, root_cause};
+
+/// The codes with which AWS denies a permission.
+pub const DENIED: [&str; 3] = ["AccessDeniedException", "AccessDenied", "NotAuthorized"];
+/// The codes with which STS throttles a request.
+const THROTTLED: [&str; 3] = ["ThrottlingException", "Throttling", "RequestLimitExceeded"];
+
+/// Returns `error` and its causes.
+pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// Returns the first error of type `E` among `error` and its causes.
+pub fn behind<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a E> {
+    chain(error).find_map(|error| error.downcast_ref())
+}
+
+/// Part of the client's message if a profile needs a feature that is not built in. The client has no error type for
+/// that.
+const LEFT_OUT: &str = "cargo feature(s) enabled";
+
+/// Whether there are no credentials because the profile is for people who sign in, by IAM Identity Center or by `aws
+/// login`.
+fn signs_in(error: &CredentialsError) -> bool {
+    chain(error).skip(1).any(|error| error.to_string().contains(LEFT_OUT))
+}
+
+/// Whether STS was asked for a role, and was unavailable or throttled the request.
+fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> bool {
+    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return false };
+    said.raw().status().is_server_error() || said.err().code().is_some_and(|code| THROTTLED.contains(&code))
+}
+
+/// Translates the error if no credentials can be loaded at the start. Only a person can fix that, unless the provider
+/// of the credentials does not answer. `why` tells this person what to check.
+pub fn of_credentials(attempt: &str, why: &str, error: &CredentialsError) -> Error {
+    let silent = behind::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
+    let busy = is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
+    if silent || busy || matches!(error, CredentialsError::ProviderTimedOut(_)) {
+        let told = Error::transient(format!("{attempt}: the credentials provider does not answer"));
+        return because(told, behind::<ConnectorError>(error).map(|said| root_cause(said)));
+    }
+    if signs_in(error) {
+        return Error::config(format!(
+            "{attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless cannot do; set \
+             `profile` to a new profile with `credential_process = aws configure export-credentials --profile NAME`, \
+             where NAME is the old profile"
+        ));
+    }
+    let said = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
+    because(Error::refused(format!("{attempt}: {why}")), said)
+}
+
+/// Adds the cause `said` to the error `told`, if the cause is known.
+pub fn because(told: Error, said: Option<String>) -> Error {
+    match said {
+        Some(said) => told.because(said),
+        None => told,
+    }
+}
+
+/// Returns what STS said when it refused a role; `None` for any other error.
+fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
+    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return None };
+    Some(answered(said.err(), said.raw()))
+}
+
+/// Returns the part of an answer that may be shown: the call and the code, or who lacks which permission.
+pub fn answered<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
+    let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let code = error.code().filter(is_word);
+    if let Some(message) = error.message().filter(|_| code.is_some_and(|code| DENIED.contains(&code))) {
+        // `User: arn:… is not authorized to perform: dynamodb:… on resource: arn:…`
+        return message.to_owned();
+    }
+    // Each call has its own error type, such as `…::query::QueryError`.
+    let call = type_name::<E>().rsplit("::").next().and_then(|name| name.strip_suffix("Error")).unwrap_or("it");
+    match (code, status(raw)) {
+        (Some(code), _) => format!("{call} was answered with {code}"),
+        (None, Some(status)) => format!("{call} was answered with HTTP status {status}"),
+        (None, None) => format!("{call} was answered without a code"),
+    }
+}
+
+/// Returns the HTTP status of an answer.
+pub fn status<R: 'static>(raw: &R) -> Option<u16> {
+    (raw as &dyn Any).downcast_ref::<HttpResponse>().map(|answer| answer.status().as_u16())
+}

@@ -1,0 +1,112 @@
+//! `check` for objects: whether both sides can be used, and what the copy will cost.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+
+use crate::commands::objects::{ObjectRoute, difference, remarks};
+use crate::commands::outcome::Policy;
+use crate::config::ObjectPipeline;
+use crate::error::{Error, Result};
+use crate::model::{Finding, Level};
+use crate::objects::compare::Pairs;
+use crate::objects::layout::Layout;
+use crate::objects::pass::Tally;
+use crate::objects::settings::Place;
+use crate::objects::store::Object;
+use crate::objects::transfer::requests;
+
+/// LIMIT: how long `check` counts objects. In that time S3 lists about 100 000.
+const COUNTING: Duration = Duration::from_secs(30);
+/// Objects in one page of a bucket's listing.
+const PAGE: u64 = 1_000;
+
+/// Fails if the source does not exist.
+pub(super) async fn source_exists(route: &ObjectRoute) -> Result<()> {
+    let missing = || Error::refused(format!("open {}: it does not exist; check `uri` in `src`", route.pipeline.src));
+    route.copier.source.exists().await?.then_some(()).ok_or_else(missing)
+}
+
+/// Returns all findings of a pipeline, each with its side. Changes nothing.
+pub async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
+    let mut all = Vec::from_iter(route.local.may_make().err().map(|error| ("", Finding::of_error(&error))));
+    let source = source_exists(route).await;
+    all.extend(source.as_ref().err().map(|error| ("src", Finding::of_error(error))));
+    let sink = route.copier.sink.findings().await.unwrap_or_else(|error| vec![Finding::of_error(&error)]);
+    let is_sound = source.is_ok() && sink.iter().all(|finding| finding.level != Level::Error);
+    all.extend(sink.into_iter().map(|finding| ("dst", finding)));
+    if is_sound {
+        let found = cost(route).await.unwrap_or_else(|error| vec![Finding::of_error(&error)]);
+        all.extend(found.into_iter().map(|finding| ("", finding)));
+    }
+    #[cfg(feature = "buckets")]
+    if route.copier.layout != Layout::Raw {
+        let ObjectPipeline { src, dst, .. } = &route.pipeline;
+        all.extend(crate::objects::bucket::iam::replication(src, dst).map(|finding| ("", finding)));
+    }
+    all
+}
+
+/// Counts what a copy would move, and reads one byte of the source.
+async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
+    let (copier, mut tally, mut sent) = (&route.copier, Tally::default(), 0);
+    let sink =
+        if copier.sink.exists().await? { copier.sink.list("", "") } else { Box::pin(futures_util::stream::empty()) };
+    let (mut pairs, mut sample) =
+        (Pairs::new(copier.layout, copier.source.list("", ""), sink).stream(), None::<Object>);
+    let counting = async {
+        while let Some((object, copy)) = pairs.try_next().await? {
+            // A log file that is still growing is no difference.
+            let copy = copy.filter(|copy| copier.layout != Layout::AuditLog || copy.size >= object.size);
+            if tally.needs_copy(&object, copy.as_ref()) {
+                tally.missing.add(&object);
+                sent += requests(object.size);
+                sample.get_or_insert(object);
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let is_counted = tokio::time::timeout(COUNTING, counting).await.ok().transpose()?.is_some();
+    if let Some(object) = sample.filter(|object| object.size > 0) {
+        // A file that changes now has been opened, which is all that this shows.
+        copier
+            .source
+            .read(&object, 0..1)
+            .await
+            .map(drop)
+            .or_else(|error| error.fault().passes().then_some(()).ok_or(error))?;
+    }
+    let (at_least, listed, missing) = (if is_counted { "" } else { "at least " }, &tally.listed, &tally.missing);
+    let mut what = format!(
+        "the source has {at_least}{} objects; the copy lacks {at_least}{} of them, with {:.1} MiB",
+        listed.objects,
+        missing.objects,
+        missing.bytes as f64 / f64::from(1 << 20)
+    );
+    let buckets =
+        [&route.pipeline.src, &route.pipeline.dst].map(|side| u64::from(!matches!(side.place, Place::Folder(_))));
+    if let buckets @ 1.. = buckets[0] + buckets[1] {
+        let (copy, listing) = (sent * buckets / 2, listed.objects.div_ceil(PAGE).max(1) * buckets);
+        what += &format!("; their copy takes about {copy} requests, and each full listing {listing}");
+    }
+    let warnings = remarks(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
+    Ok(warnings.chain([Finding::note(what)]).collect())
+}
+
+/// Returns the IAM policies of the sides that are in S3.
+#[cfg(feature = "buckets")]
+pub fn policies(pipeline: &ObjectPipeline) -> Vec<Policy> {
+    use crate::objects::bucket::iam::{User, policy};
+    let ObjectPipeline { name, src, dst, .. } = pipeline;
+    let servers = policy(dst, User::AuthServer).filter(|_| dst.layout == Layout::Recordings);
+    let all = [("src", policy(src, User::Reader)), ("dst", policy(dst, User::Writer)), ("auth_servers", servers)];
+    let named =
+        |(side, policy): (&str, Option<_>)| Some(Policy { name: name.clone(), side: side.into(), policy: policy? });
+    all.into_iter().filter_map(named).collect()
+}
+
+/// Returns no policies, because this build has no buckets.
+#[cfg(not(feature = "buckets"))]
+pub fn policies(_: &ObjectPipeline) -> Vec<Policy> {
+    Vec::new()
+}

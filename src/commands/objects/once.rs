@@ -1,0 +1,203 @@
+//! `clone`, `verify`, `status` and `promote` for objects.
+
+use std::time::{Duration, Instant};
+
+use futures_util::TryStreamExt as _;
+
+use crate::commands::objects::run::frontier;
+use crate::commands::objects::{ObjectRoute, check, difference, remarks};
+use crate::commands::outcome::{Copied, Verified};
+use crate::commands::promote::{self, Receipt, Source};
+use crate::commands::view::{View, positions};
+use crate::commands::{owner, status};
+use crate::engine::clock::{Clock as _, RealClock};
+use crate::engine::flow::live_cluster::time;
+use crate::engine::status::{State, Walk};
+use crate::error::{Error, Result};
+use crate::objects::compare::Pairs;
+use crate::objects::pass::Tally;
+use crate::objects::store::{Object, find};
+use crate::telemetry::waits::waiting;
+
+/// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
+const LOG_LAG: Duration = Duration::from_secs(5);
+/// LIMIT: how long the source may take to answer `promote`.
+const ANSWER: Duration = Duration::from_secs(5);
+/// LIMIT: how long `promote` copies objects. No auth server needs them to start.
+const LAST_PASS: Duration = Duration::from_secs(10);
+
+/// Copies all missing objects. The caller must own the pipeline.
+async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
+    let begun = RealClock::default().wall();
+    waiting("the source and the destination to answer", route.meet()).await?;
+    route.status.update(|status| status.state = State::Snapshot);
+    let progress = |tally: &Tally| {
+        let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
+        route.status.update(|status| status.walk = walk);
+    };
+    route.pass(tally, &progress).await?;
+    route.local.note_complete(begun);
+    route.local.note_cursor("");
+    Ok(())
+}
+
+/// Copies all missing objects, unless another process runs the pipeline.
+async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
+    let (name, mut tally) = (&route.pipeline.name, Tally::default());
+    let taken = format!("copy {name}: another process of this machine runs a pipeline of this name");
+    let _ownership =
+        owner::acquire(&route.local)?.ok_or_else(|| Error::config(format!("{taken}; {}", route.local.taken())))?;
+    copy_all(route, &mut tally).await.map(|()| tally)
+}
+
+/// Runs `clone`: copies all missing objects.
+///
+/// # Errors
+/// If an object could not be copied, or if one differs. All other objects are copied then.
+pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
+    let (name, begun) = (route.pipeline.name.clone(), Instant::now());
+    let tally = copy_alone(route).await?;
+    remarks(&tally).iter().for_each(|remark| tracing::warn!(stream = name, "{remark}"));
+    if let Some(difference) = difference(&tally) {
+        return Err(Error::rejected(format!("copy {name}: {difference}")));
+    }
+    Ok(Copied {
+        name,
+        items: tally.listed.objects - tally.left_out.objects,
+        written: tally.missing.objects,
+        bytes: tally.listed.bytes - tally.left_out.bytes,
+        seconds: begun.elapsed().as_secs_f64(),
+        skipped_unstorable: tally.left_out.objects,
+        ..Copied::default()
+    })
+}
+
+/// Runs `verify`: compares names and sizes, and all bytes if `contents` is set. With `repair`, also copies the missing
+/// objects. Returns the result, and the names of some objects, each after the word for its difference.
+///
+/// # Errors
+/// If a side cannot be read.
+pub async fn verify(
+    route: &ObjectRoute,
+    repair: bool,
+    contents: bool,
+) -> Result<(Verified, Vec<(&'static str, String)>)> {
+    let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
+    let live = status::ask(&route.local).await?.is_some();
+    check::source_exists(route).await?;
+    if repair && !live {
+        repaired = copy_alone(route).await?;
+    } else if repair && route.logs.is_none() {
+        // Two passes at once do no harm. Only the running pipeline may append to log files.
+        route.pass(&mut repaired, &|_| {}).await?;
+    }
+    match &route.logs {
+        Some(logs) => logs.lock().await.compare(if live { LOG_LAG } else { Duration::ZERO }, &mut tally).await?,
+        None => waiting("the comparison of all objects", compare(route, contents, &mut tally)).await?,
+    }
+    let mut unseen = remarks(&tally);
+    unseen.extend(difference(&tally));
+    if !contents && route.logs.is_none() {
+        unseen.push("only names and sizes were compared; `--contents` reads all bytes of both sides".to_owned());
+    }
+    let verified = Verified {
+        name: route.pipeline.name.clone(),
+        equal: tally.missing.objects + tally.different.objects == 0,
+        live,
+        compared: tally.listed.objects,
+        missing: tally.missing.objects,
+        different: tally.different.objects,
+        repaired: repaired.missing.objects,
+        left_out: tally.left_out.objects,
+        unseen,
+        seconds: begun.elapsed().as_secs_f64(),
+        ..Verified::default()
+    };
+    let different = tally.different.names.into_iter().map(|name| ("different", name));
+    Ok((verified, different.chain(tally.missing.names.into_iter().map(|name| ("missing", name))).collect()))
+}
+
+async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Result<()> {
+    let copier = &*route.copier;
+    let sink =
+        if copier.sink.exists().await? { copier.sink.list("", "") } else { Box::pin(futures_util::stream::empty()) };
+    let compared = |(object, copy): (Object, Option<Object>)| async move {
+        let is_equal = match &copy {
+            Some(copy) if contents && copy.size == object.size && !copy.is_archived && !object.is_archived => {
+                copier.is_equal(&object, copy).await?
+            }
+            _ => true,
+        };
+        Ok((object, copy, is_equal))
+    };
+    let pairs = Pairs::new(copier.layout, copier.source.list("", ""), sink).stream();
+    let (mut pairs, mut missing) = (pairs.map_ok(compared).try_buffer_unordered(copier.parallel), Vec::new());
+    while let Some((object, copy, is_equal)) = pairs.try_next().await? {
+        match tally.needs_copy(&object, copy.as_ref()) {
+            true if missing.len() < copier.parallel => missing.push(object),
+            true => tally.missing.add(&object),
+            false if !is_equal => tally.different.add(&object),
+            false => {}
+        }
+    }
+    // A few missing objects may be new ones, which a running pipeline has copied by now.
+    let is_worth_a_look = tally.missing.objects == 0 && !missing.is_empty() && copier.sink.exists().await?;
+    for object in missing {
+        if !is_worth_a_look || find(&*copier.sink, &object.name).await?.is_none() {
+            tally.missing.add(&object);
+        }
+    }
+    Ok(())
+}
+
+/// Returns what the running process reports, or else what the last process of this machine has saved.
+///
+/// # Errors
+/// Corrupt, if the process runs another version of driftless.
+pub async fn status(route: &ObjectRoute) -> Result<View> {
+    if let Some(view) = status::ask(&route.local).await? {
+        return Ok(view);
+    }
+    let (complete, ended) = (route.local.complete().filter(|_| route.has_met()), route.local.end());
+    let mut reason = "no process of this machine runs the pipeline".to_owned();
+    if complete.is_none() {
+        reason += ", and none has completed the copy";
+    }
+    if !ended.is_empty() {
+        reason += &format!("; the last process ended with: {ended}");
+    }
+    let (name, frontier) = (route.pipeline.name.clone(), positions(&frontier(complete)));
+    Ok(View { name, state: "stopped".into(), was_consistent: complete.is_some(), frontier, reason, ..View::default() })
+}
+
+/// Returns the receipt of `promote`. Unless `dry_run` is set, first stops the pipeline and copies the last objects.
+/// Never fails: objects must not keep a cluster from starting. The receipt names what may be missing.
+pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
+    let (name, begun) = (&route.pipeline.name, Instant::now());
+    let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
+    let silent = |_| Err(Error::transient(format!("no answer within {} s", ANSWER.as_secs())));
+    let answer = tokio::time::timeout(ANSWER, check::source_exists(route));
+    let (answer, ownership) =
+        tokio::join!(answer, async { if dry_run { None } else { Some(promote::own(&route.local).await) } });
+    let (mut tally, mut is_whole) = (Tally::default(), false);
+    match (answer.unwrap_or_else(silent), ownership) {
+        (Err(error), _) => (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string())),
+        (Ok(()), None) => {}
+        (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
+        (Ok(()), Some(Ok(_ownership))) => match tokio::time::timeout(LAST_PASS, copy_all(route, &mut tally)).await {
+            Ok(Err(error)) => receipt.warnings.push(error.to_string()),
+            copied => is_whole = copied.is_ok(),
+        },
+    }
+    let complete = route.local.complete().filter(|_| route.has_met());
+    let age = |complete| if is_whole { 0.0 } else { (RealClock::default().wall() - complete) as f64 / 1e6 };
+    (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
+    receipt.objects =
+        Some(promote::Objects { uri: route.pipeline.dst.uri.clone(), count: is_whole.then_some(tally.listed.objects) });
+    receipt.warnings.extend(remarks(&tally).into_iter().chain(difference(&tally)));
+    if !is_whole && !dry_run {
+        receipt.warnings.push(format!("to copy the rest, run `driftless clone -p {name}` when the source answers"));
+    }
+    receipt.seconds = begun.elapsed().as_secs_f64();
+    receipt
+}

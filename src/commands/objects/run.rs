@@ -1,0 +1,329 @@
+//! `run` for objects: lists from time to time, and copies each announced recording at once.
+//!
+//! Once both sides have answered, no error ends the pipeline. The status shows it, and the pipeline retries.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use metrics::{counter, gauge};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::backoff;
+use crate::commands::control::{Handler, Request, Server};
+use crate::commands::objects::announcements::{Announcements, Look};
+use crate::commands::objects::schedule::{Announced, DAY, Listing, Schedule};
+use crate::commands::objects::{ObjectRoute, difference, remarks};
+use crate::commands::run::PROMOTED;
+use crate::commands::view::View;
+use crate::commands::{stopping, work};
+use crate::engine::clock::{Clock as _, RealClock};
+use crate::engine::flow::live_cluster::time;
+use crate::engine::report::{self, Gauges};
+use crate::engine::status::{Shared, State, Walk};
+use crate::error::{Error, Fault, Result};
+use crate::model::{Checkpoint, Micros, PartitionId, Position};
+use crate::objects::layout::Layout;
+use crate::objects::pass::{Tally, pass};
+use crate::source::Fut;
+use crate::telemetry::names;
+use crate::telemetry::waits::waiting;
+
+/// Pause between two looks at the schedule, the announcements and the status.
+const LOOK: Duration = Duration::from_millis(100);
+/// How often a listing saves how far it has come.
+const SAVE_EVERY: Duration = Duration::from_millis(250);
+/// LIMIT: how long the first listing waits for the announcements to begin. If they begin later, it is repeated.
+const FIRST_WAIT: Duration = Duration::from_secs(5);
+/// LIMIT: how long a stopping pipeline still copies announced recordings.
+const DRAIN: Duration = Duration::from_secs(5);
+/// LIMIT: the longest pause after a failed listing. An object that can never be read must not cause many listings.
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+
+/// The source of a pipeline's announcements.
+pub struct Announcer {
+    /// The status of the pipeline that copies the audit events.
+    pub status: Shared,
+    /// The announcements that this pipeline has made.
+    pub queue: Arc<Announcements>,
+}
+
+/// A running pipeline.
+struct Follower<'a> {
+    route: &'a ObjectRoute,
+    announcer: Option<Announcer>,
+    schedule: Mutex<Schedule>,
+}
+
+fn now() -> Micros {
+    RealClock::default().wall()
+}
+
+/// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
+pub(super) fn frontier(complete: Option<Micros>) -> Checkpoint {
+    complete.map(|at| (PartitionId::new("objects"), Position::at(time(at)))).into_iter().collect()
+}
+
+/// Keeps the copy up to date until told to stop.
+///
+/// # Errors
+/// If a side refuses driftless at the first start. Transient, if `promote` has stopped the pipeline.
+pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: watch::Receiver<bool>) -> Result<()> {
+    let _ownership = match work::own(&route.local, &route.status, &stop).await {
+        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        owned => owned?,
+    };
+    route.local.note_end("");
+    let (halt, mut halted) = watch::channel(false);
+    let (_open, closed) = watch::channel(false);
+    let serving = Server::bind(&route.local)?.serve(Arc::new(Answers { status: route.status.clone(), halt }), closed);
+    let ending = async {
+        tokio::select! {
+            biased;
+            () = stopping(&mut stop) => Ok(()),
+            () = stopping(&mut halted) => Err(Error::transient(PROMOTED)),
+        }
+    };
+    let ended = tokio::select! {
+        ended = Box::pin(follow(route, announcer, ending)) => ended,
+        () = serving => Ok(()),
+    };
+    route.status.update(|status| status.state = State::Stopped);
+    ended
+}
+
+async fn follow(
+    route: &ObjectRoute,
+    announcer: Option<Announcer>,
+    ending: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let mut ending = std::pin::pin!(ending);
+    tokio::select! {
+        ended = &mut ending => return ended,
+        met = meet(route) => met?,
+    }
+    let schedule = Schedule::new(route.copier.layout, route.pipeline.list_every, route.local.complete());
+    let follower = Follower { route, announcer, schedule: Mutex::new(schedule) };
+    let drained = async {
+        let ended = ending.await;
+        let begun = Instant::now();
+        while follower.open() > 0 && begun.elapsed() < DRAIN {
+            tokio::time::sleep(LOOK).await;
+        }
+        ended
+    };
+    tokio::select! {
+        ended = drained => ended,
+        never = async { tokio::join!(follower.list(), follower.copy_announced(), follower.report()).0 } => never,
+    }
+}
+
+/// Waits until both sides answer. Retries a refusal only if these sides have accepted driftless before.
+async fn meet(route: &ObjectRoute) -> Result<()> {
+    let mut failures = 0;
+    loop {
+        match waiting("the source and the destination to answer", route.meet()).await {
+            Err(error) if error.fault().passes() || (route.has_met() && error.fault().may_pass()) => {
+                failures += 1;
+                pause_after(route, &error, failures, Duration::from_secs(5)).await;
+            }
+            met => return met.inspect(|()| route.status.update(|status| status.reason.clear())),
+        }
+    }
+}
+
+/// Reports a failure, and pauses before the retry.
+async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
+    let pause = backoff::pause(Duration::from_millis(500), longest, failures);
+    route.status.update(|status| status.reason = error.to_string());
+    report::objects_failed(&route.pipeline.name, error, failures);
+    tokio::time::sleep(pause).await;
+}
+
+impl Follower<'_> {
+    fn schedule(&self) -> MutexGuard<'_, Schedule> {
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of announced recordings that are not copied yet.
+    fn open(&self) -> u64 {
+        self.announcer.as_ref().map_or(0, |announcer| announcer.queue.backlog().open)
+    }
+
+    /// Returns whether another process copies the audit events. Then that process also copies the recordings.
+    fn stands_by(&self) -> bool {
+        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().state == State::Standby)
+    }
+
+    /// Returns the state of the announcements; `None` while none arrive.
+    fn announced(&self) -> Option<Announced> {
+        let announcer = self.announcer.as_ref()?;
+        // Read the status first: an event is announced before it counts as copied.
+        let (status, backlog) = (announcer.status.get(), announcer.queue.backlog());
+        let until = status.complete.map(|complete| backlog.oldest.map_or(complete, |oldest| oldest.min(complete)));
+        // After a gap, a resync copies events without announcing them. Another owner may have run between two epochs.
+        let losses = status.gaps + status.epoch + backlog.dropped;
+        matches!(status.state, State::CatchingUp | State::Following).then_some(Announced { losses, until })
+    }
+
+    /// Makes each listing when it is due. Never returns.
+    async fn list(&self) -> Result<()> {
+        let begun = Instant::now();
+        while self.announcer.is_some() && self.announced().is_none() && begun.elapsed() < FIRST_WAIT {
+            tokio::time::sleep(LOOK).await;
+        }
+        let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
+        loop {
+            let (begun, announced) = (now(), self.announced());
+            let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.stands_by()) else {
+                tokio::time::sleep(LOOK).await;
+                continue;
+            };
+            // Finish the listing of the last process first, so that a process that often crashes still makes progress.
+            if let Some(cursor) = cursor.take() {
+                self.list_after(cursor, Listing::Full).await;
+                continue;
+            }
+            let yesterday = time(begun - DAY).split('T').next().unwrap_or_default().to_owned();
+            let tally =
+                self.list_after(if listing == Listing::Recent { yesterday } else { String::new() }, listing).await;
+            self.schedule().finish(listing, begun, announced);
+            self.route.status.update(|status| status.heads += 1);
+            if listing == Listing::Full {
+                self.report_listing(&tally);
+            }
+        }
+    }
+
+    /// Copies all missing objects after the name `after`. Retries until that succeeds.
+    async fn list_after(&self, after: String, listing: Listing) -> Tally {
+        let (route, saved) = (self.route, Mutex::new(Instant::now()));
+        let progress = |tally: &Tally| {
+            let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
+            route.status.update(|status| status.walk = walk);
+            let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
+            if listing == Listing::Full && saved.elapsed() > SAVE_EVERY {
+                *saved = Instant::now();
+                route.local.note_cursor(&tally.done);
+            }
+        };
+        let (mut tally, mut failures) = (Tally { done: after, ..Tally::default() }, 0);
+        while let Err(error) = route.pass(&mut tally, &progress).await {
+            failures += 1;
+            // While a side is down, a retry costs one request, and an operator waits for it.
+            let is_down =
+                !matches!(route.copier.source.exists().await, Ok(true)) || route.copier.sink.make().await.is_err();
+            pause_after(route, &error, failures, if is_down { Duration::from_secs(5) } else { LONGEST_PAUSE }).await;
+            failures = if is_down { failures.min(4) } else { failures };
+        }
+        route.status.update(|status| status.reason.clear());
+        if !route.local.cursor().is_empty() {
+            route.local.note_cursor("");
+        }
+        tally
+    }
+
+    fn report_listing(&self, tally: &Tally) {
+        let stream = &self.route.pipeline.name;
+        counter!(names::LISTINGS, "stream" => stream.clone()).increment(1);
+        gauge!(names::REWRITTEN, "stream" => stream.clone()).set(tally.rewritten.objects as f64);
+        if self.route.copier.layout != Layout::AuditLog {
+            let (objects, copied) = (tally.listed.objects, tally.missing.objects);
+            tracing::info!(stream, objects, copied, "listed both sides and copied the missing objects");
+        }
+        remarks(tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
+        self.concern(difference(tally));
+    }
+
+    /// Sets the problem that a person must solve, and logs it if it is new.
+    fn concern(&self, concern: Option<String>) {
+        let before = self.route.status.update(|status| std::mem::replace(&mut status.concern, concern.clone()));
+        if let Some(concern) = concern.filter(|concern| Some(concern) != before.as_ref()) {
+            tracing::error!(stream = self.route.pipeline.name, "{concern}");
+        }
+    }
+
+    /// Copies the objects of each announced session. Never returns.
+    async fn copy_announced(&self) {
+        let Some(Announcer { queue, .. }) = &self.announcer else { return };
+        let mut looks = FuturesUnordered::new();
+        loop {
+            let free = self.route.copier.parallel - looks.len();
+            looks.extend(std::iter::from_fn(|| queue.take()).take(free).map(|look| self.copy_session(queue, look)));
+            tokio::select! {
+                Some(()) = looks.next() => {}
+                () = tokio::time::sleep(LOOK) => {}
+            }
+        }
+    }
+
+    async fn copy_session(&self, queue: &Announcements, look: Look) {
+        let (stream, mut tally) = (&self.route.pipeline.name, Tally::default());
+        let copied = pass(&self.route.copier, &look.session, &mut tally, &|_| {}).await;
+        if let Err(error) = &copied {
+            report::objects_failed(stream, error, look.failures + 1);
+        }
+        if copied.is_err() || look.failures > 0 {
+            self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
+        }
+        remarks(&tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
+        if let Some(difference) = difference(&tally) {
+            self.concern(Some(difference));
+        }
+        queue.finish(look, copied.is_ok());
+    }
+
+    /// Keeps the status, the metrics and the saved time up to date. Never returns.
+    async fn report(&self) {
+        let (gauges, mut saved) = (Gauges::new(&self.route.pipeline.name), None);
+        loop {
+            let (announced, open, stands_by) = (self.announced(), self.open(), self.stands_by());
+            let (complete, usual_age) = {
+                let mut schedule = self.schedule();
+                schedule.follow(announced);
+                // The audit events themselves are a few seconds old.
+                (schedule.complete, if schedule.is_covered(announced) { 5_000_000 } else { schedule.patience })
+            };
+            let late = |at: Micros| Duration::from_micros((now() - at).saturating_sub(usual_age).max(0).unsigned_abs());
+            self.route.status.update(|status| {
+                (status.complete, status.frontier) = (complete, frontier(complete));
+                (status.consistent, status.lag, status.lag_changes) =
+                    (complete.is_some(), complete.map(late), Some(open));
+                status.state = match status.lag {
+                    _ if stands_by => State::Standby,
+                    None => State::Snapshot,
+                    Some(lag) if lag.as_secs() > 0 || open > 0 => State::CatchingUp,
+                    Some(_) => State::Following,
+                };
+                report::status(&gauges, status);
+            });
+            if let Some(complete) = complete.filter(|complete| saved != Some(complete / 1_000_000)) {
+                saved = Some(complete / 1_000_000);
+                self.route.local.note_complete(complete);
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+}
+
+/// Answers requests on the control socket.
+struct Answers {
+    status: Shared,
+    halt: watch::Sender<bool>,
+}
+
+impl Handler for Answers {
+    fn handle(&self, request: Request) -> Fut<'_, Value> {
+        Box::pin(async move {
+            match request {
+                Request::Status => Ok(json!(View::from(&self.status.get()))),
+                Request::Stop => Ok(json!(self.halt.send_replace(true))),
+                Request::Repair | Request::Head => {
+                    Err(Error::config("the running pipeline of this name copies objects"))
+                }
+            }
+        })
+    }
+}

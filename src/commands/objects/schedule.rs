@@ -1,0 +1,132 @@
+//! Decides when a pipeline lists its objects, and up to which time its copy is complete. Pure.
+//!
+//! A listing proves that the copy has every object from before the listing began. Announcements carry that proof
+//! forward, but only if none was missed since then.
+
+use std::time::Duration;
+
+use crate::model::Micros;
+use crate::objects::layout::Layout;
+
+const SECOND: Micros = 1_000_000;
+/// A day in microseconds.
+pub(super) const DAY: Micros = 86_400 * SECOND;
+
+/// The state of the announcements at one moment, while their pipeline follows its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Announced {
+    /// Grows whenever announcements may have been missed.
+    pub(super) losses: u64,
+    /// Every recording that was announced before this time is in the copy.
+    pub(super) until: Option<Micros>,
+}
+
+/// Which objects a listing covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// All objects.
+    Full,
+    /// Athena's files of yesterday and today.
+    Recent,
+}
+
+/// The listings of one pipeline.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    layout: Layout,
+    /// The longest time between two full listings.
+    full_every: Micros,
+    /// The age of [`Schedule::complete`] at which a listing is due.
+    pub(super) patience: Micros,
+    /// When the last full listing of this process began, and [`Announced::losses`] at that time.
+    listed: Option<(Micros, Option<u64>)>,
+    /// The copy has every object that the source had at this time.
+    pub(super) complete: Option<Micros>,
+}
+
+impl Schedule {
+    /// Returns the schedule of a process that has not listed yet.
+    pub(super) fn new(layout: Layout, list_every: Option<Duration>, complete: Option<Micros>) -> Self {
+        let every = list_every.map(|every| Micros::try_from(every.as_micros()).unwrap_or(Micros::MAX));
+        let patience = match layout {
+            Layout::AuditLog => every.unwrap_or(SECOND),
+            // Teleport writes a file every minute.
+            Layout::Athena => (30 * SECOND).min(every.unwrap_or(DAY)),
+            Layout::Recordings | Layout::Raw => every.unwrap_or(600 * SECOND),
+        };
+        Self { layout, full_every: every.unwrap_or(DAY), patience, listed: None, complete }
+    }
+
+    /// Returns whether no announcement was missed since the last full listing began.
+    pub(super) fn is_covered(&self, announced: Option<Announced>) -> bool {
+        announced.is_some_and(|announced| self.listed.is_some_and(|(_, losses)| losses == Some(announced.losses)))
+    }
+
+    /// Moves [`Schedule::complete`] forward, as far as the announcements prove.
+    pub(super) fn follow(&mut self, announced: Option<Announced>) {
+        if self.is_covered(announced) {
+            self.complete = self.complete.max(announced.and_then(|announced| announced.until));
+        }
+    }
+
+    /// Returns the listing that is due now.
+    pub(super) fn due(&self, now: Micros, announced: Option<Announced>) -> Option<Listing> {
+        // The clock may be set back.
+        let is_older = |at: Option<Micros>, age| at.is_none_or(|at| (now - at).abs() >= age);
+        let has_missed = announced.is_some() && !self.is_covered(announced);
+        if has_missed || is_older(self.listed.map(|(at, _)| at), self.full_every) {
+            return Some(Listing::Full);
+        }
+        let listing = if self.layout == Layout::Athena { Listing::Recent } else { Listing::Full };
+        is_older(self.complete, self.patience).then_some(listing)
+    }
+
+    /// Notes a listing that has succeeded. `announced` is the state of the announcements when it began.
+    pub(super) fn finish(&mut self, listing: Listing, begun: Micros, announced: Option<Announced>) {
+        if listing == Listing::Full {
+            self.listed = Some((begun, announced.map(|announced| announced.losses)));
+        }
+        self.complete = Some(begun);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn announced(losses: u64, until: Micros) -> Option<Announced> {
+        Some(Announced { losses, until: Some(until) })
+    }
+
+    #[test]
+    fn announcements_replace_all_listings_but_the_daily_one() {
+        let mut schedule = Schedule::new(Layout::Recordings, None, Some(-5));
+        schedule.follow(announced(0, -1));
+        assert_eq!(schedule.complete, Some(-5), "the last process may have lost announcements");
+        assert_eq!(schedule.due(0, announced(0, 0)), Some(Listing::Full));
+        schedule.finish(Listing::Full, 0, announced(0, 0));
+        schedule.follow(announced(0, DAY - 1));
+        assert_eq!((schedule.complete, schedule.due(DAY - 1, announced(0, DAY - 1))), (Some(DAY - 1), None));
+        assert_eq!(schedule.due(DAY, announced(0, DAY)), Some(Listing::Full));
+    }
+
+    #[test]
+    fn missed_or_stalled_announcements_cause_a_listing() {
+        let mut schedule = Schedule::new(Layout::Recordings, None, None);
+        schedule.finish(Listing::Full, 0, None);
+        assert_eq!([schedule.due(1, None), schedule.due(1, announced(0, 1))], [None, Some(Listing::Full)]);
+        schedule.finish(Listing::Full, 1, announced(0, 1));
+        schedule.follow(announced(1, 9));
+        assert_eq!((schedule.complete, schedule.due(9, announced(1, 9))), (Some(1), Some(Listing::Full)));
+        assert_eq!(schedule.due(601 * SECOND, announced(0, 1)), Some(Listing::Full));
+    }
+
+    #[test]
+    fn athena_lists_its_newest_days_between_two_full_listings() {
+        let mut schedule = Schedule::new(Layout::Athena, None, None);
+        schedule.finish(Listing::Full, 0, None);
+        assert_eq!([29 * SECOND, 30 * SECOND].map(|now| schedule.due(now, None)), [None, Some(Listing::Recent)]);
+        schedule.finish(Listing::Recent, DAY - 1, None);
+        assert_eq!(schedule.due(DAY, None), Some(Listing::Full));
+    }
+}

@@ -1,0 +1,102 @@
+//! Reads the keys of a pipeline that copies objects, such as session recordings.
+
+use std::time::Duration;
+
+use crate::config::pipeline::{Pipeline, read_name};
+use crate::error::{Error, Result};
+use crate::objects::layout::Layout;
+use crate::objects::settings::{Settings, TYPE};
+use crate::yaml::Section;
+
+/// The configuration of a pipeline that copies objects.
+#[derive(Clone, Debug)]
+pub struct ObjectPipeline {
+    /// The pipeline's name.
+    pub name: String,
+    /// The source.
+    pub src: Settings,
+    /// The destination.
+    pub dst: Settings,
+    /// The pipeline whose audit events announce new recordings.
+    pub announced_by: Option<String>,
+    /// Time between two full listings. `None`: a time that suits the layout.
+    pub list_every: Option<Duration>,
+    /// Number of objects that are copied at a time.
+    pub parallel: usize,
+    /// Largest number of bytes to read in a second. `None` without a limit.
+    pub max_rate: Option<u64>,
+    /// Bytes of memory for objects in flight.
+    pub memory: u64,
+    /// The lag above which the pipeline is not ready.
+    pub lag_budget: Duration,
+}
+
+/// Returns whether one side of the pipeline in `section` holds objects.
+pub(super) fn is_wanted(section: &Section<'_>) -> Result<bool> {
+    for side in ["src", "dst"] {
+        if side_type(section, side)?.as_deref() == Some(TYPE) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn side_type(section: &Section<'_>, side: &'static str) -> Result<Option<String>> {
+    section.section(side)?.map_or(Ok(None), |keys| keys.text("type"))
+}
+
+fn side(section: &Section<'_>, side: &'static str) -> Result<Settings> {
+    match section.section(side)? {
+        Some(keys) if side_type(section, side)?.as_deref() == Some(TYPE) => Settings::read(keys),
+        _ => Err(section.wrong(side, "must have `type: objects` and a `uri`, like the other side")),
+    }
+}
+
+/// Reads the keys of a pipeline. The caller sets its `memory`.
+pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
+    let (src, dst) = (side(section, "src")?, side(section, "dst")?);
+    if src.layout != dst.layout {
+        return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
+    }
+    if src.contains(&dst) {
+        return Err(section.wrong("dst", "is `src`, or a part of it; choose another destination"));
+    }
+    let announced_by = section.text("announced_by")?;
+    if announced_by.is_some() && src.layout != Layout::Recordings {
+        return Err(section.wrong("announced_by", "works only with `layout: recordings`"));
+    }
+    let list_every = section.duration("list_every")?;
+    if list_every.is_some_and(|every| every < Duration::from_secs(1)) {
+        return Err(section.wrong("list_every", "must be at least 1s"));
+    }
+    // LIMIT: each object in flight has a connection to each side.
+    let parallel = section.number("parallel", i64::MIN, 1024)?.unwrap_or(16).max(1);
+    Ok(ObjectPipeline {
+        name: read_name(section, || TYPE.to_owned())?,
+        announced_by,
+        list_every,
+        parallel: usize::try_from(parallel).expect("a number from 1 to 1024 fits"),
+        max_rate: section.size("max_rate", 1 << 20)?,
+        memory: 0,
+        // A large recording, or a listing, may take minutes.
+        lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(300)),
+        src,
+        dst,
+    })
+}
+
+/// Fails if `announced_by` names a pipeline that copies no audit events, or that cannot read them.
+pub(super) fn announcers(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
+    let announces = |name: &String| {
+        objects.iter().any(|one| one.name == *name && one.src.layout == Layout::AuditLog)
+            || others.iter().any(|one| one.name == *name && one.is_audit)
+    };
+    match objects.iter().find(|one| one.announced_by.as_ref().is_some_and(|name| !announces(name))) {
+        None => Ok(()),
+        Some(one) => Err(Error::config(format!(
+            "read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit` or `layout: \
+             audit_log`",
+            one.name
+        ))),
+    }
+}

@@ -1,0 +1,68 @@
+//! Translates the errors of a bucket into ours.
+//!
+//! The answer to a wrong signature repeats the request, with its session token. So our errors show only the HTTP status
+//! and the code of an answer.
+
+use crate::aws::fault::{behind, chain};
+use crate::error::{Error, Fault};
+
+/// The code of an error that says that the bucket does not exist.
+pub(super) const NO_BUCKET: &str = "NoSuchBucket";
+
+/// The text before the HTTP status in an error of `object_store`, which has no public type for it.
+const STATUS: &str = "status code: ";
+
+/// Translates an error of `object_store`. `attempt` says what was being done.
+pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
+    if let Some(ours) = behind::<Error>(error) {
+        return Error::new(ours.fault(), format!("{attempt}: {ours}"));
+    }
+    let cause = chain(error).last().map(ToString::to_string).unwrap_or_default();
+    let status = cause.split_once(STATUS).and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    match status {
+        None if !cause.contains('<') => Error::transient(format!("{attempt}: {cause}")),
+        status => answered(attempt, status.unwrap_or(200), &cause),
+    }
+}
+
+/// Translates an answer with the HTTP `status` and this `body`.
+pub(super) fn answered(attempt: &str, status: u16, body: &str) -> Error {
+    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
+    let code = code.filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let (fault, what) = match (status, code.unwrap_or_default()) {
+        (_, NO_BUCKET | "ContainerNotFound") => {
+            return Error::refused(format!("{attempt}: the bucket does not exist; check `uri`")).with_code(NO_BUCKET);
+        }
+        (_, "BucketAlreadyExists") => (Fault::Config, "another account has a bucket of this name; choose another one"),
+        (301, _) | (_, "AuthorizationHeaderMalformed") => {
+            (Fault::Config, "the bucket is in another region; correct `uri`")
+        }
+        (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed") | (401, _) => {
+            (Fault::Refused, "the store refuses the credentials; check them")
+        }
+        (_, "RequestTimeTooSkewed") => (Fault::Transient, "this machine's clock is wrong; set it"),
+        (403, _) => {
+            (Fault::Refused, "a permission is missing; for AWS, `driftless check --print-iam` prints the policy")
+        }
+        (404 | 412, _) => (Fault::PositionLost, "the object or its upload has changed or is gone"),
+        (429 | 503, _) => (Fault::Transient, "the store is overloaded; if that lasts, lower `parallel`"),
+        _ => (Fault::Transient, "the store refuses the request"),
+    };
+    let code = code.unwrap_or_default();
+    Error::new(fault, format!("{attempt}: {what} ({})", format!("HTTP {status} {code}").trim_end())).with_code(code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answer_is_shown_without_the_request_that_it_quotes() {
+        let said = "Server returned non-2xx status code: 403 Forbidden: <Error><Code>SignatureDoesNotMatch</Code>\
+                    <CanonicalRequest>x-amz-security-token:planted-token</CanonicalRequest></Error>";
+        let error = translated("read a", &object_store::Error::Generic { store: "S3", source: said.into() });
+        assert_eq!(error.fault(), Fault::Refused);
+        let expected = "read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
+        assert_eq!(error.to_string(), expected);
+    }
+}

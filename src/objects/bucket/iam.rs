@@ -1,0 +1,74 @@
+//! Writes AWS policies for a bucket, and the rule with which S3 itself replicates it. Pure.
+
+use serde_json::{Value, json};
+
+use crate::aws::partition;
+use crate::model::Finding;
+use crate::objects::settings::{Place, S3, Settings};
+
+/// Who uses a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum User {
+    /// driftless, at the source.
+    Reader,
+    /// driftless, at the destination.
+    Writer,
+    /// An auth server, after a promotion. Source: "S3" in Teleport's reference of storage backends.
+    AuthServer,
+}
+
+fn arn(bucket: &S3) -> String {
+    format!("arn:{}:s3:::{}", partition(bucket.region.as_deref().unwrap_or_default()), bucket.bucket)
+}
+
+/// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
+pub fn policy(side: &Settings, user: User) -> Option<Value> {
+    let Place::S3(bucket) = &side.place else { return None };
+    let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
+        User::Reader => (&[], &[]),
+        User::Writer => {
+            (&["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"], &["PutObject", "AbortMultipartUpload"])
+        }
+        User::AuthServer => (
+            &["ListBucket", "ListBucketMultipartUploads", "GetBucketVersioning", "GetEncryptionConfiguration"],
+            &["PutObject", "AbortMultipartUpload", "ListMultipartUploadParts", "GetObjectRetention"],
+        ),
+    };
+    let allow = |name: &str, resource: String, actions: Vec<&str>| {
+        let actions: Vec<_> = actions.iter().map(|action| format!("s3:{action}")).collect();
+        json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
+    };
+    let objects = format!("{}/{}*", arn(bucket), side.prefix);
+    let mut statements = vec![
+        allow("Bucket", arn(bucket), [&["ListBucketVersions"], of_bucket].concat()),
+        allow("Objects", objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
+    ];
+    if let Some(key) = &bucket.kms_key {
+        let key = if key.starts_with("arn:") { key.clone() } else { format!("arn:*:kms:*:*:key/{key}") };
+        let actions = if user == User::Reader { &["kms:Decrypt"][..] } else { &["kms:Decrypt", "kms:GenerateDataKey"] };
+        statements.push(json!({"Sid": "Key", "Effect": "Allow", "Action": actions, "Resource": key}));
+    }
+    Some(json!({"Version": "2012-10-17", "Statement": statements}))
+}
+
+/// Returns a note with the replication rule that copies `source` to `sink` without driftless. Returns `None` if S3
+/// cannot do that: both must be buckets of AWS, with the same prefix.
+pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
+    let (Place::S3(from), Place::S3(to)) = (&source.place, &sink.place) else { return None };
+    if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {
+        return None;
+    }
+    let key = to.kms_key.as_deref().unwrap_or("KMS_KEY_ARN");
+    let rule = json!({"Role": "ROLE_ARN", "Rules": [{
+        "ID": "teleport", "Status": "Enabled", "Priority": 1, "Filter": {"Prefix": source.prefix},
+        "DeleteMarkerReplication": {"Status": "Disabled"},
+        "SourceSelectionCriteria": {"SseKmsEncryptedObjects": {"Status": "Enabled"}},
+        "Destination": {"Bucket": arn(to), "EncryptionConfiguration": {"ReplicaKmsKeyID": key}},
+    }]});
+    let what = "S3 can copy new objects without driftless; prefer that if minutes of lag are acceptable, and existing \
+                objects need no copy";
+    let rule = rule.to_string().replace('\'', r"'\''");
+    let mend =
+        format!("aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'", from.bucket);
+    Some(Finding { mend, ..Finding::note(what) })
+}

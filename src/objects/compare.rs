@@ -1,0 +1,83 @@
+//! Pairs the listings of both sides, in memory that does not grow with their length.
+
+use std::collections::VecDeque;
+
+use futures_util::stream::{BoxStream, Fuse};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+
+use crate::error::Result;
+use crate::objects::layout::Layout;
+use crate::objects::store::Object;
+
+/// An object of the source, with the destination's object of the same name.
+pub type Pair = (Object, Option<Object>);
+
+/// Reads two listings side by side.
+pub struct Pairs<'a> {
+    layout: Layout,
+    source: BoxStream<'a, Result<Object>>,
+    sink: Fuse<BoxStream<'a, Result<Object>>>,
+    /// The destination's objects of the current group, and the first one after it.
+    read_ahead: VecDeque<Object>,
+}
+
+impl<'a> Pairs<'a> {
+    /// Pairs two listings of the same names.
+    pub fn new(layout: Layout, source: BoxStream<'a, Result<Object>>, sink: BoxStream<'a, Result<Object>>) -> Self {
+        Self { layout, source, sink: sink.fuse(), read_ahead: VecDeque::new() }
+    }
+
+    /// Returns a stream of all objects of the source. It skips objects that only the destination has: the source's
+    /// lifecycle rules may have removed them, or a promoted cluster has written them.
+    pub fn stream(self) -> BoxStream<'a, Result<Pair>> {
+        let next = async |mut pairs: Self| Ok(pairs.next().await?.map(|pair| (pair, pairs)));
+        futures_util::stream::try_unfold(self, move |pairs| next(pairs)).boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<Pair>> {
+        let Some(object) = self.source.try_next().await? else { return Ok(None) };
+        let (layout, group) = (self.layout, self.layout.group(&object.name));
+        loop {
+            self.read_ahead.retain(|other| layout.group(&other.name) >= group);
+            if self.read_ahead.back().is_some_and(|last| layout.group(&last.name) > group) {
+                break;
+            }
+            let Some(other) = self.sink.try_next().await? else { break };
+            self.read_ahead.push_back(other);
+        }
+        let at = self.read_ahead.iter().position(|other| other.name == object.name);
+        Ok(Some((object, at.and_then(|at| self.read_ahead.remove(at)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn missing(source: &[&str], sink: &[&str]) -> Vec<String> {
+        let listing = |names: &[&str]| {
+            let objects = names.iter().map(|name| Ok(Object { name: (*name).to_owned(), ..Object::default() }));
+            futures_util::stream::iter(objects.collect::<Vec<_>>()).boxed()
+        };
+        let pairs = Pairs::new(Layout::Recordings, listing(source), listing(sink)).stream();
+        let pairs: Vec<Pair> = pairs.try_collect().await.unwrap();
+        assert_eq!(pairs.len(), source.len());
+        pairs.into_iter().filter(|(_, copy)| copy.is_none()).map(|(object, _)| object.name).collect()
+    }
+
+    #[tokio::test]
+    async fn only_names_that_the_destination_lacks_have_no_partner() {
+        assert_eq!(
+            missing(&["b.tar", "d.tar", "f.tar"], &["a.tar", "b.tar", "c.tar", "f.tar", "g.tar"]).await,
+            ["d.tar"]
+        );
+        assert_eq!(missing(&["a.tar", "b.tar"], &[]).await, ["a.tar", "b.tar"]);
+    }
+
+    #[tokio::test]
+    async fn order_within_a_session_does_not_matter() {
+        let (usual, azure) = (["a.metadata", "a.tar", "a.thumbnail", "b.tar"], ["a.tar", "a.metadata", "b.tar"]);
+        assert_eq!(missing(&usual, &azure).await, ["a.thumbnail"]);
+        assert_eq!(missing(&azure, &usual).await, [""; 0]);
+    }
+}

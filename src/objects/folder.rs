@@ -1,0 +1,281 @@
+//! The objects in a folder, which may be on a network file system.
+//!
+//! A new file gets its name only after all its bytes are on the disk. Other users cannot read it. Symbolic links below
+//! the folder are neither listed nor followed. The folder store of `object_store` does not fit here: it lists in no
+//! order, and cannot resume an upload.
+
+use std::collections::{BinaryHeap, HashSet};
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use rustix::fs::{Access, CWD, OFlags, RenameFlags};
+use uuid::Uuid;
+
+use crate::error::{Error, Fault, Result};
+use crate::model::Finding;
+use crate::objects::layout::{Layout, UNFINISHED};
+use crate::objects::store::{Object, Objects, Upload};
+use crate::source::Fut;
+
+/// LIMIT: names in memory. A listing reads a larger folder several times.
+const PAGE: usize = 20_000;
+/// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
+const SETTLE: Duration = Duration::from_secs(1);
+/// LIMIT: age after which an unfinished file counts as abandoned.
+const ABANDONED: Duration = Duration::from_secs(86_400);
+
+/// A folder with objects.
+#[derive(Clone, Debug)]
+pub struct Folder {
+    /// The folder's path.
+    pub root: PathBuf,
+    layout: Layout,
+}
+
+impl Folder {
+    /// Returns the folder at `root`, which need not exist.
+    pub fn new(root: &Path, layout: Layout) -> Self {
+        Self { root: root.to_owned(), layout }
+    }
+
+    /// Runs `work` on a thread that may block. An error says that `verb` failed for the file `name`.
+    pub(super) fn blocking<T: Send + 'static>(
+        &self,
+        verb: &str,
+        name: &str,
+        work: impl FnOnce(&Self, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let (folder, path) = (self.clone(), if name.is_empty() { self.root.clone() } else { self.root.join(name) });
+        let attempt = format!("{verb} {}", path.display());
+        Box::pin(async move {
+            let done = tokio::task::spawn_blocking(move || work(&folder, &path)).await;
+            done.map_err(|_| Error::bug(format!("{attempt}: the task has panicked")))?.map_err(|error| {
+                let (fault, advice) = match error.kind() {
+                    ErrorKind::NotFound | ErrorKind::NotADirectory => (Fault::Refused, "; check `uri`"),
+                    ErrorKind::PermissionDenied => (Fault::Refused, "; run driftless as a user who may do that"),
+                    ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
+                    _ => (Fault::Transient, ""),
+                };
+                Error::new(fault, format!("{attempt}: {error}{advice}"))
+            })
+        })
+    }
+
+    /// Returns the first [`PAGE`] names that begin with `prefix` and come after `after`, in order.
+    fn names(&self, prefix: &str, after: &str) -> io::Result<Vec<String>> {
+        let (mut names, mut folders) = (BinaryHeap::new(), vec![String::new()]);
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(self.root.join(&folder))? {
+                let entry = entry?;
+                let Some(name) = entry.file_name().to_str().map(|name| format!("{folder}{name}")) else { continue };
+                let kind = entry.file_type()?;
+                if kind.is_dir() && self.layout.has_folder(&name) {
+                    folders.push(name + "/");
+                } else if kind.is_file() && name.starts_with(prefix) && *name > *after && self.layout.has(&name) {
+                    names.push(name);
+                    if names.len() > PAGE {
+                        names.pop();
+                    }
+                }
+            }
+        }
+        Ok(names.into_sorted_vec())
+    }
+
+    /// Returns the next objects of a listing, and the name after which it continues.
+    fn page(&self, prefix: &str, after: &str) -> io::Result<(Vec<Object>, Option<String>)> {
+        let names = self.names(prefix, after)?;
+        let more = names.last().filter(|_| names.len() == PAGE).cloned();
+        let mut objects = Vec::with_capacity(names.len());
+        for name in names {
+            match self.root.join(&name).symlink_metadata() {
+                Ok(file) => objects.push(Object { name, size: file.len(), tag: tag(&file), ..Object::default() }),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // Look at the uploads last. If one ends in between, its file has another tag, and `read` refuses it.
+        let uploading = self.uploading();
+        objects.retain(|object| !uploading.contains(&object.name));
+        Ok((objects, more))
+    }
+
+    /// Returns the names of the recordings that Teleport is still joining from `multi/<upload>/<session>/`.
+    fn uploading(&self) -> HashSet<String> {
+        let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+        let uploads = entries(self.root.join("multi")).filter(|_| self.layout == Layout::Recordings);
+        let sessions = uploads.flat_map(|upload| entries(upload.path()));
+        sessions.map(|session| format!("{}.tar", session.file_name().to_string_lossy())).collect()
+    }
+
+    /// Returns the path of an unfinished file.
+    fn unfinished(&self, id: &str) -> PathBuf {
+        self.root.join(UNFINISHED).join(id)
+    }
+
+    /// Creates an empty unfinished file, and returns its id.
+    fn begin_file(&self) -> io::Result<(String, File)> {
+        let id = Uuid::new_v4().to_string();
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o640).open(self.unfinished(&id))?;
+        Ok((id, file))
+    }
+
+    /// Gives an unfinished file the name `path`, unless that name exists. Returns whether it did.
+    fn publish(&self, id: &str, path: &Path) -> io::Result<bool> {
+        let unfinished = self.unfinished(id);
+        path.parent().map_or(Ok(()), make_folder)?;
+        let named = match rustix::fs::renameat_with(CWD, &unfinished, CWD, path, RenameFlags::NOREPLACE) {
+            // NFS cannot rename under a condition, but a hard link also fails if the name exists.
+            Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => fs::hard_link(&unfinished, path),
+            renamed => renamed.map_err(io::Error::from),
+        };
+        drop(fs::remove_file(unfinished));
+        match named {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            named => named.map(|()| true),
+        }
+    }
+}
+
+/// Creates a folder and its parents, closed to other users.
+pub(super) fn make_folder(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o750).create(path)
+}
+
+/// Returns options that refuse to open a symbolic link.
+pub(super) fn no_link() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
+}
+
+/// Reads exactly these bytes of a file.
+pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
+}
+
+fn tag(file: &Metadata) -> String {
+    format!("{} {}.{}", file.len(), file.mtime(), file.mtime_nsec())
+}
+
+fn age(file: &Metadata) -> Duration {
+    file.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
+}
+
+impl Objects for Folder {
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>> {
+        let next = move |after: Option<String>| async move {
+            let Some(after) = after else { return Ok(None) };
+            let prefix = prefix.to_owned();
+            let (objects, more) = self.blocking("list", "", move |folder, _| folder.page(&prefix, &after)).await?;
+            Ok::<_, Error>(Some((stream::iter(objects).map(Ok), more)))
+        };
+        stream::try_unfold(Some(after.to_owned()), next).try_flatten().boxed()
+    }
+
+    fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
+        let listed = object.tag.clone();
+        self.blocking("read", &object.name, move |_, path| {
+            let file = no_link().open(path)?;
+            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE) {
+                std::thread::sleep(SETTLE - age);
+            }
+            let bytes = read_range(&file, range)?;
+            if tag(&file.metadata()?) != listed {
+                return Err(io::Error::other("the file is still being written"));
+            }
+            Ok(bytes.into())
+        })
+    }
+
+    fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool> {
+        self.blocking("create", name, move |folder, path| {
+            let (id, file) = folder.begin_file()?;
+            let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
+            written
+                .and_then(|()| folder.publish(&id, path))
+                .inspect_err(|_| drop(fs::remove_file(folder.unfinished(&id))))
+        })
+    }
+
+    fn begin<'a>(&'a self, name: &'a str) -> Fut<'a, String> {
+        self.blocking("create", name, |folder, _| Ok(folder.begin_file()?.0))
+    }
+
+    fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
+        let id = upload.id.clone();
+        self.blocking("write", &upload.name, move |folder, _| {
+            let file = no_link().write(true).open(folder.unfinished(&id)).map_err(|error| match error.kind() {
+                ErrorKind::NotFound => io::Error::new(ErrorKind::StaleNetworkFileHandle, "its first parts are gone"),
+                _ => error,
+            })?;
+            file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
+        })
+    }
+
+    fn complete<'a>(&'a self, upload: &'a Upload, _: Vec<String>) -> Fut<'a, bool> {
+        let id = upload.id.clone();
+        self.blocking("create", &upload.name, move |folder, path| folder.publish(&id, path))
+    }
+
+    fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
+        let id = upload.id.clone();
+        self.blocking("remove the parts of", &upload.name, move |folder, _| fs::remove_file(folder.unfinished(&id)))
+    }
+
+    fn verifies_uploads(&self) -> bool {
+        true
+    }
+
+    fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
+        self.blocking("remove", name, |_, path| fs::remove_file(path))
+    }
+
+    fn exists(&self) -> Fut<'_, bool> {
+        self.blocking("open", "", |_, path| path.try_exists())
+    }
+
+    fn make(&self) -> Fut<'_, ()> {
+        self.blocking("create", UNFINISHED, |_, path| {
+            make_folder(path)?;
+            let is_abandoned = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|file| age(&file) > ABANDONED);
+            fs::read_dir(path)?.flatten().filter(is_abandoned).try_for_each(|entry| fs::remove_file(entry.path()))
+        })
+    }
+
+    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+        self.blocking("write to", "", |_, path| {
+            let there = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
+            rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
+            Ok(Vec::from_iter((there != path).then(|| Finding::note(format!("`run` creates {}", path.display())))))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn listing_is_in_order_across_pages_and_folders() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut names: Vec<String> = (0..PAGE + 7).map(|n| format!("{}{n}", ["a/", "a-", "b/c/"][n % 3])).collect();
+        for name in &names {
+            make_folder(dir.path().join(name).parent().unwrap()).unwrap();
+            File::create(dir.path().join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
+        let folder = Folder::new(dir.path(), Layout::Raw);
+        let listed: Vec<String> = folder.list("", "").map_ok(|object| object.name).try_collect().await.unwrap();
+        names.sort();
+        assert!(listed == names);
+    }
+}

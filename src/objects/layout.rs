@@ -1,0 +1,119 @@
+//! Which objects of a bucket or folder a pipeline copies, and how Teleport names them. Pure.
+//!
+//! Source: `lib/events` in Teleport, with one package for each store of recordings, and `athena` for Parquet files.
+
+/// The folder in which a destination folder keeps the files that are still being written.
+pub const UNFINISHED: &str = ".driftless";
+
+/// What a bucket or folder holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Layout {
+    /// Session recordings: `<session>.tar`, and other files whose names begin with `<session>.`.
+    #[default]
+    Recordings,
+    /// Audit events as Parquet files: `<day>/<uuid>.parquet`.
+    Athena,
+    /// Audit events as growing files: `<server>/<day>.00:00:00.log`.
+    AuditLog,
+    /// Any objects.
+    Raw,
+}
+
+impl Layout {
+    /// The values of the key `layout`.
+    pub const WORDS: [(&str, Self); 4] =
+        [("recordings", Self::Recordings), ("athena", Self::Athena), ("audit_log", Self::AuditLog), ("raw", Self::Raw)];
+
+    /// Returns whether the folder `name` can hold objects of this layout. `name` has no slash at its end.
+    pub fn has_folder(self, name: &str) -> bool {
+        match self {
+            // Each store keeps its unfinished uploads in folders.
+            Self::Recordings => false,
+            Self::AuditLog => !name.contains('/') && !["records", "upload", "playbacks", UNFINISHED].contains(&name),
+            Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
+        }
+    }
+
+    /// Returns whether the object `name` belongs to this layout.
+    pub fn has(self, name: &str) -> bool {
+        let (folder, file) = name.rsplit_once('/').map_or((None, name), |(folder, file)| (Some(folder), file));
+        let is_wanted = match self {
+            Self::Recordings => !file.starts_with('.') && !file.ends_with(".lock"),
+            Self::Athena => file.ends_with(".parquet"),
+            Self::AuditLog => file.ends_with(".log"),
+            Self::Raw => true,
+        };
+        is_wanted && !file.is_empty() && folder.is_none_or(|folder| self.has_folder(folder))
+    }
+
+    /// Returns the beginning that `name` shares with all objects whose order among each other depends on the store.
+    /// Azure calls a recording `<session>`, so it lists the recording before `<session>.metadata`.
+    pub fn group(self, name: &str) -> &str {
+        match name.find('.') {
+            Some(dot) if self == Self::Recordings => &name[..=dot],
+            _ => name,
+        }
+    }
+}
+
+/// Returns whether every store can hold an object of this name. In a folder, another name could lead out of it.
+pub fn is_portable(name: &str) -> bool {
+    let is_plain = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
+    name.split('/').all(is_plain) && !name.contains(|c: char| c.is_control())
+}
+
+/// Returns whether `text` can be the id of a session. An empty or short text would select many recordings.
+pub fn is_session(text: &str) -> bool {
+    (16..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Returns the name that Azure has for an object of [`Layout::Recordings`].
+pub fn in_azure(name: &str) -> &str {
+    name.strip_suffix(".tar").filter(|session| !session.contains('.')).unwrap_or(name)
+}
+
+/// Returns the usual name of an object of [`Layout::Recordings`] in Azure.
+pub fn from_azure(name: &str) -> String {
+    if name.contains('.') { name.to_owned() } else { format!("{name}.tar") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_uploads_belong_to_no_layout() {
+        for (layout, name, has) in [
+            (Layout::Recordings, "0b5d.tar", true),
+            (Layout::Recordings, "0b5d.summary.json", true),
+            (Layout::Recordings, "multi/7/0b5d/1.part", false),
+            (Layout::Recordings, "uploads/7/0b5d.upload", false),
+            (Layout::Recordings, "0b5d.tar.lock", false),
+            (Layout::Athena, "2026-04-01/019.parquet", true),
+            (Layout::Athena, "results/7.csv", false),
+            (Layout::AuditLog, "4f1c/2026-04-01.00:00:00.log", true),
+            (Layout::AuditLog, "2026-04-01.00:00:00.log", true),
+            (Layout::AuditLog, "upload/a.log", false),
+            (Layout::Raw, "a/b/c", true),
+            (Layout::Raw, "a/b/", false),
+            (Layout::Raw, ".driftless/7", false),
+        ] {
+            assert_eq!(layout.has(name), has, "{layout:?} {name}");
+        }
+    }
+
+    #[test]
+    fn names_that_lead_out_of_a_folder_are_not_portable() {
+        assert!(is_portable("2026-04-01/a b+c%.parquet"));
+        for name in ["../a", "/etc/passwd", "a//b", "a/./b", "a\0", "a\nb", ""] {
+            assert!(!is_portable(name), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn azure_has_recordings_without_their_ending() {
+        for (usual, azure) in [("0b5d.tar", "0b5d"), ("0b5d.metadata", "0b5d.metadata"), ("a.b.tar", "a.b.tar")] {
+            assert_eq!((in_azure(usual), from_azure(azure).as_str()), (azure, usual));
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Copies objects: session recordings, Athena's Parquet files and audit log files, between buckets and folders.
+//!
+//! An object has a name and never changes. So its copy needs no lanes, checkpoints or claims. A *pass* lists both sides
+//! and creates the objects that the destination lacks.
+//!
+//! Invariant: driftless never replaces or removes an object that the destination had. So any number of passes may run
+//! at once, or end at any moment.
+//!
+//! Read the files in this order: `store.rs` is the contract, `compare.rs` pairs two listings, `pass.rs` decides what to
+//! copy, and `transfer.rs` copies one object. `log.rs` copies audit log files, the only objects that grow.
+
+#[cfg(feature = "buckets")]
+pub mod bucket;
+pub mod compare;
+pub mod folder;
+pub mod layout;
+pub mod log;
+pub mod pass;
+pub mod settings;
+pub mod store;
+pub mod transfer;
+
+use std::sync::Arc;
+
+use self::settings::{Place, Settings};
+use self::store::Objects;
+use crate::error::Result;
+
+/// Opens one side of a pipeline. Connects to nothing.
+///
+/// # Errors
+/// Config, if the side is a bucket and this build has none.
+pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
+    match &settings.place {
+        Place::Folder(path) => Ok(Arc::new(folder::Folder::new(path, settings.layout))),
+        #[cfg(feature = "buckets")]
+        _ => Ok(Arc::new(bucket::Bucket::new(settings))),
+        #[cfg(not(feature = "buckets"))]
+        _ => Err(crate::error::Error::config(format!(
+            "open {settings}: this build of driftless lacks the feature `buckets`"
+        ))),
+    }
+}

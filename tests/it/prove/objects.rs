@@ -1,0 +1,131 @@
+//! Proofs for recordings: many of them with crashes and beside rclone, and how soon an announced one arrives.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::support::audit::{Kind, Log, event};
+use crate::support::s3::{S3, assert_same, contents, pipeline, rclone, session, site};
+use crate::support::scale::{self, figure, pick};
+
+const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(1_800);
+
+/// Fills a bucket's folder with recordings of 1 KiB to 5 MiB, most of them small, and one of `large` MiB. Returns
+/// their size in bytes.
+fn fill(folder: &Path, count: u64, large: u64) -> u64 {
+    let mut bytes = large << 20;
+    for n in 0..count {
+        let size = (1024.0 * 5120_f64.powf((n as f64 / (count - 1) as f64).powi(6))) as usize;
+        fs::write(folder.join(format!("{}.tar", session(n))), contents(n, size)).unwrap();
+        bytes += size as u64;
+    }
+    let mut file = File::create(folder.join(format!("{}.tar", session(count)))).unwrap();
+    (0..large).for_each(|n| file.write_all(&contents(count + n, MIB)).unwrap());
+    bytes
+}
+
+#[test]
+fn recordings_survive_crashes_in_little_memory() {
+    let (source, count, large, kills) = (S3::start(), pick(150, 100_000), pick(20, 5 << 10), pick(3, 50));
+    source.create("source");
+    let bytes = fill(&source.folder("source"), count, large);
+    let yaml = |sink: &S3| pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
+    // Each copy gets a new server, whose files are removed before the next one begins.
+    let timed = |copy: &mut dyn FnMut(&S3)| {
+        let sink = S3::start();
+        sink.create("copy");
+        rustix::fs::sync();
+        let begun = Instant::now();
+        copy(&sink);
+        begun.elapsed().as_secs_f64()
+    };
+    let mut memory = 0;
+    if scale::full() {
+        let copy = ["copy", "--transfers", "16", "--checkers", "16", &source.remote("source")];
+        let theirs = timed(&mut |sink| drop(rclone(&[&copy[..], &[&sink.remote("copy")]].concat())));
+        let ours = timed(&mut |sink| {
+            let site = site("rate", &yaml(sink), &[]);
+            let running = site.start("run", &[]);
+            site.wait("the copy is complete", PATIENCE, || site.log().contains("listed both sides"));
+            memory = running.peak_memory();
+        });
+        let version = rclone(&["version"]).lines().next().unwrap().to_owned();
+        figure("9.2", "rate", format!("{ours:.0} s, {version} {theirs:.0} s: {:.2} of its rate", theirs / ours));
+        assert!(theirs / ours >= 0.8);
+    }
+    let sink = S3::start();
+    let site = site("kills", &yaml(&sink), &[]);
+    for kill in 0..kills {
+        let (running, begun) = (site.start("run", &[]), Instant::now());
+        // Crash after a share of the objects, or in the middle of the large one.
+        let is_due =
+            |copied: Option<u64>| copied > Some(count / (kills + 5)) || begun.elapsed().as_secs() > 4 + kill % 3;
+        site.wait("the copy goes on", PATIENCE, || is_due(site.status()["changes"].as_u64()));
+        memory = memory.max(running.peak_memory());
+        running.kill();
+    }
+    let left = count + 2 - fs::read_dir(sink.folder("copy")).unwrap().count() as u64;
+    let running = site.start("run", &[]);
+    site.until("the copy is complete", PATIENCE, |status| status["heads"].as_u64() > Some(0));
+    memory = memory.max(running.peak_memory());
+    assert_same(&source.remote("source"), &sink.remote("copy"));
+    let (size, memory) = (bytes >> 20, memory >> 20);
+    let what = format!("{count} recordings and one of {large} MiB, {size} MiB in all, {kills} × kill -9");
+    figure(
+        "9.2",
+        "kills",
+        format!("{what} with {left} left after the last: equal by rclone; at most {memory} MiB resident"),
+    );
+    // The code of a debug build alone takes much of that.
+    assert!(memory < pick(192, 128));
+}
+
+#[test]
+fn announced_recording_arrives_within_seconds_without_a_listing() {
+    let (source, sink, log, log_copy) =
+        (S3::start(), S3::start(), Log::create(Kind::Dynamodb), Log::absent(Kind::Dynamodb));
+    let (others, announced) = (pick(200, 1_000_000), pick(10, 300));
+    source.create("source");
+    let indented = |yaml: String| yaml.trim_end().replace('\n', "\n  ");
+    let audit = format!("src: {}\ndst: {}\nmanage: {{ stream: true }}", log.yaml(), log_copy.yaml());
+    let recordings = indented(pipeline("recordings", &source.uri("source"), &sink.uri("copy")));
+    let yaml = format!(
+        "pipelines:\n- name: audit\n  {}\n- name: recordings\n  {recordings}\n  announced_by: audit",
+        indented(audit)
+    );
+    let site = site("announced", &yaml, &[]);
+    let _running = site.start("run", &[]);
+    // The announcements count once the time up to which the copy is complete moves on without a listing.
+    let state = || site.done("status", &[])["pipelines"][1].clone();
+    let mut seen = state();
+    site.wait("announcements are followed", PATIENCE, || {
+        let before = std::mem::replace(&mut seen, state());
+        before["consistent"] == true && before["heads"] == seen["heads"] && before["frontier"] != seen["frontier"]
+    });
+    // Only a listing could find these.
+    (0..others).for_each(|n| drop(File::create(source.folder("source").join(format!("{}.tar", session(n)))).unwrap()));
+    let mut delays = Vec::new();
+    for n in 0..announced {
+        let mut upload = event(5 * n + 3);
+        upload["sid"] = json!(session(others + n));
+        let name = format!("{}.tar", session(others + n));
+        source.put("source", &name, &contents(n, 200_000));
+        let begun = Instant::now();
+        log.emit(&[upload]);
+        site.wait("the recording arrives", PATIENCE / 30, || sink.folder("copy").join(&name).exists());
+        delays.push(begun.elapsed().as_secs_f64());
+    }
+    assert_eq!((sink.versions("copy").len() as u64, &state()["heads"]), (announced, &seen["heads"]));
+    delays.sort_by(f64::total_cmp);
+    let (median, p99) = (delays[delays.len() / 2], delays[delays.len() * 99 / 100]);
+    figure(
+        "9.3",
+        "announced",
+        format!("{announced} recordings among {others} objects: median {median:.2} s, p99 {p99:.2} s"),
+    );
+    assert!(p99 < pick(30.0, 5.0));
+}
