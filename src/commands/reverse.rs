@@ -13,6 +13,7 @@ use crate::filter::rules::Rules;
 use crate::yaml::Process;
 use crate::yaml::expand::read_text;
 use crate::yaml::tree::{Key, Node, Value, parse};
+use crate::yaml::write::{line, map};
 
 /// The ending of a reversed pipeline's name. It is removed if that pipeline is reversed again.
 const BACK: &str = "-back";
@@ -152,30 +153,6 @@ fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
 
 fn get<'t>(keys: &'t [(Key, Node)], name: &str) -> Option<&'t Node> {
     keys.iter().find(|(key, _)| key.name == name).map(|(_, node)| node)
-}
-
-fn line(key: &str, value: &Value) -> String {
-    format!("{key}: {}\n", written(value))
-}
-
-fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
-    let all: Vec<_> = keys.map(|(key, node)| format!("{}: {}", key.name, written(&node.value))).collect();
-    format!("{{ {} }}", all.join(", "))
-}
-
-/// Returns a value as YAML in one line. Strings are quoted as in JSON, which is valid YAML.
-fn written(value: &Value) -> String {
-    match value {
-        Value::Null => "null".to_owned(),
-        Value::Bool(value) => value.to_string(),
-        Value::Int(value) => value.to_string(),
-        Value::Float(value) => value.to_string(),
-        Value::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
-        Value::List(all) => {
-            format!("[{}]", all.iter().map(|node| written(&node.value)).collect::<Vec<_>>().join(", "))
-        }
-        Value::Map(keys) => map(keys.iter()),
-    }
 }
 
 #[cfg(test)]

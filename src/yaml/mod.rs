@@ -7,6 +7,7 @@ pub(crate) mod secret;
 pub(crate) mod section;
 pub(crate) mod tree;
 mod units;
+pub(crate) mod write;
 
 pub use expand::{Outside, Process};
 pub use secret::Secret;

@@ -13,6 +13,7 @@ use serde_saphyr::{DuplicateKeyPolicy, Error as YamlError, Spanned};
 use crate::error::{Error, Result};
 
 /// A value of the file, with its line.
+#[derive(Clone)]
 pub(crate) struct Node {
     /// Number of the line, from 1.
     pub(crate) line: u64,
@@ -20,6 +21,7 @@ pub(crate) struct Node {
 }
 
 /// A key of a map, with its line.
+#[derive(Clone)]
 pub(crate) struct Key {
     /// The key. If no space follows the colon, YAML makes the value a part of the key; see [`shown`].
     pub(crate) name: String,
@@ -35,6 +37,7 @@ pub(crate) fn shown(name: &str) -> &str {
 }
 
 /// A YAML value.
+#[derive(Clone)]
 pub(crate) enum Value {
     Null,
     Bool(bool),
