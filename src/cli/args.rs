@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgAction, ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 /// The end of `--help`.
 const EXAMPLES: &str = "\
 Examples:
+  driftless init --helm-values values.yaml --to us-west-2 -o clone.yaml   write the configuration for a cluster
   driftless check  -c clone.yaml            find what would go wrong, without changing anything
   driftless clone  -c clone.yaml            make one complete copy, then exit
   driftless run    -c clone.yaml            copy, then follow every change until stopped
@@ -23,6 +24,18 @@ A configuration of `teleport backend clone` works unchanged:
 
 Exit codes: 0 done, 1 failed, 2 usage or configuration, 3 another process has taken over,
 4 the sides differ, or the journal is damaged.";
+
+/// The end of `init --help`.
+const INIT: &str = "\
+Connects to nothing. Warns about each backend that it cannot copy, and says why.
+
+Examples:
+  driftless init --helm-values values.yaml --to us-west-2 --enable-streams -o clone.yaml
+  driftless init --helm-values values.yaml --to standby-values.yaml -o clone.yaml
+  driftless init --teleport-config /etc/teleport.yaml --to /mnt/standby -o clone.yaml
+  driftless init --teleport-config /etc/teleport.yaml --to us-west-2 \\
+      --to-state postgresql://teleport@db-2/teleport_backend \\
+      --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
 /// Returns the version, the commit, and the features of this build.
 pub fn version() -> &'static str {
@@ -93,6 +106,9 @@ pub struct Target {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Write the configuration that copies a Teleport cluster's state, audit events and recordings
+    #[command(after_help = INIT)]
+    Init(Init),
     /// Copy everything once, remove what the source no longer has, then exit
     #[command(after_help = "\
 Continues an interrupted `clone`. Refuses a destination that holds data which this pipeline did not write, unless the \
@@ -196,6 +212,37 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
         /// An existing folder
         dir: PathBuf,
     },
+}
+
+/// Options of `init`.
+#[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("cluster").required(true)))]
+#[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
+pub struct Init {
+    /// The teleport.yaml of an auth server
+    #[arg(long, value_name = "FILE", group = "cluster")]
+    pub teleport_config: Option<PathBuf>,
+    /// The values of the Helm chart teleport-cluster
+    #[arg(long, value_name = "FILE", group = "cluster")]
+    pub helm_values: Option<PathBuf>,
+    /// An AWS region, an absolute folder, or the teleport.yaml or Helm values of the standby cluster
+    #[arg(long, value_name = "WHERE", group = "destination")]
+    pub to: Option<String>,
+    /// Destination of the state: dynamodb://TABLE?region=…, postgresql://…, etcd://HOST,HOST/PREFIX or sqlite:///DIR
+    #[arg(long, value_name = "URI", group = "destination")]
+    pub to_state: Option<String>,
+    /// Destination of the audit events, as in Teleport's `audit_events_uri`; may be given several times
+    #[arg(long, value_name = "URI", group = "destination")]
+    pub to_audit: Vec<String>,
+    /// Destination of the recordings, as in Teleport's `audit_sessions_uri`
+    #[arg(long, value_name = "URI", group = "destination")]
+    pub to_recordings: Option<String>,
+    /// Let `run` turn on the stream of a DynamoDB audit table, and do not ask
+    #[arg(long)]
+    pub enable_streams: bool,
+    /// Write a new file that only you can read; without it, print the configuration
+    #[arg(short, long, value_name = "FILE")]
+    pub output: Option<PathBuf>,
 }
 
 /// Option of all commands that write.

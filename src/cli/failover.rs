@@ -50,18 +50,24 @@ pub(super) async fn promote(mut config: Config, options: &Promote, printer: Prin
     let mut confirmed = Confirmed { source_lost: true, servers_stopped: true };
     for receipt in looked.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty()) {
         if receipt.source == Source::Lost && !options.source_lost {
-            confirmed.source_lost &= asked(&format!(
-                "{}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has \
+            confirmed.source_lost &= asked(
+                "--source-lost",
+                &format!(
+                    "{}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has \
                  will never be merged.",
-                foreseen(receipt)
-            ))?;
+                    foreseen(receipt)
+                ),
+            )?;
         }
         if !receipt.servers.is_empty() && !options.servers_stopped {
-            confirmed.servers_stopped &= asked(&format!(
-                "{}\nThese auth servers may still write to the source: {}.\nHave you stopped them for good?",
-                foreseen(receipt),
-                receipt.servers.join("; ")
-            ))?;
+            confirmed.servers_stopped &= asked(
+                "--servers-stopped",
+                &format!(
+                    "{}\nThese auth servers may still write to the source: {}.\nHave you stopped them for good?",
+                    foreseen(receipt),
+                    receipt.servers.join("; ")
+                ),
+            )?;
         }
     }
     let mut told = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
@@ -121,8 +127,9 @@ async fn refuse_others(config: &Config, target: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Asks a person at a terminal. Returns false if there is no terminal, or if the answer is not yes.
-fn asked(question: &str) -> Result<bool> {
+/// Asks a person at a terminal. Returns false if there is no terminal, or if the answer is not yes. `option` is the
+/// option that gives the same answer.
+pub(super) fn asked(option: &str, question: &str) -> Result<bool> {
     let (input, mut output) = (std::io::stdin(), std::io::stderr());
     if !input.is_terminal() {
         return Ok(false);
@@ -130,8 +137,7 @@ fn asked(question: &str) -> Result<bool> {
     let mut answer = String::new();
     let exchange = write!(output, "{question} Type yes: ").and_then(|()| output.flush());
     exchange.and_then(|()| input.lock().read_line(&mut answer)).map_err(|error| {
-        Error::config("read your answer at the terminal: add `--source-lost` or `--servers-stopped` instead")
-            .because(error)
+        Error::config(format!("read your answer at the terminal: add `{option}` instead")).because(error)
     })?;
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }

@@ -8,6 +8,7 @@ pub mod exit;
 mod failover;
 mod history;
 pub mod http;
+mod init;
 #[cfg(feature = "journal")]
 mod journal;
 mod manual;
@@ -78,6 +79,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 async fn run(command: &Command, printer: Printer) -> Result<Exit> {
     tokio::spawn(telemetry::waits::tell());
     match command {
+        Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
         Command::Check(check) if check.print_iam => {
             for policy in commands::check::policies(&load(&check.target)?)? {

@@ -28,6 +28,8 @@ mod failover;
 mod filter;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod gone;
+#[cfg(all(feature = "dynamodb", feature = "objects", feature = "postgresql", feature = "sqlite"))]
+mod init;
 #[cfg(all(feature = "journal", feature = "sqlite"))]
 mod journal;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]

@@ -1,0 +1,51 @@
+//! `init`: asks whether `run` may turn on a stream, then prints the configuration, the warnings and the next commands.
+
+use std::io::Write as _;
+
+use serde_json::json;
+
+use crate::cli::args::Init;
+use crate::cli::failover::asked;
+use crate::cli::print::Printer;
+use crate::commands::init::{self, Input, Request};
+use crate::error::{Error, Result};
+
+const STREAM_QUESTION: &str = "\
+driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \
+the requests that read it.\nMay `driftless run` turn on the stream?";
+
+pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
+    let input = match (&options.teleport_config, &options.helm_values) {
+        (Some(file), _) => (Input::TeleportConfig, file.as_path()),
+        (None, Some(file)) => (Input::HelmValues, file.as_path()),
+        (None, None) => return Err(Error::bug("run `init`: the command line names no cluster")),
+    };
+    let request = Request {
+        input,
+        to: options.to.as_deref(),
+        to_state: options.to_state.as_deref(),
+        to_audit: &options.to_audit,
+        to_recordings: options.to_recordings.as_deref(),
+        output: options.output.as_deref(),
+    };
+    let written = init::init(&request, || Ok(options.enable_streams || asked("--enable-streams", STREAM_QUESTION)?))?;
+    for warning in &written.warnings {
+        tracing::warn!("{warning}");
+    }
+    let file = options.output.as_ref().map(|file| file.display().to_string());
+    match &file {
+        None => printer.text(&written.text)?,
+        Some(file) => printer.event(
+            "done",
+            &json!({ "file": file, "pipelines": written.pipelines, "warnings": written.warnings }),
+            &format!("wrote {file} with these pipelines: {}\n", written.pipelines.join(", ")),
+        )?,
+    }
+    if !printer.json {
+        let (next, file) =
+            file.as_deref().map_or(("Save this as clone.yaml. Then", "clone.yaml"), |file| ("Next", file));
+        // If stderr is closed, the configuration is complete anyway.
+        drop(writeln!(std::io::stderr(), "{next}:\n  driftless check -c {file}\n  driftless run -c {file}"));
+    }
+    Ok(())
+}
