@@ -148,7 +148,9 @@ impl Store {
 /// Reads a PostgreSQL URI. Teleport's own options are in its fragment, which libpq does not understand.
 fn postgres(mut uri: Uri) -> Store {
     let mut keys = uri.options();
-    if let Some(period) = keys.get("retention_period").cloned() {
+    if keys.str("disable_cleanup") == Some("true") {
+        keys = keys.set_text(RETENTION, "0s");
+    } else if let Some(period) = keys.get("retention_period").cloned() {
         keys = keys.set(RETENTION, period);
     }
     uri.fragment.clear();

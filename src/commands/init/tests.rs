@@ -212,6 +212,15 @@ fn an_option_takes_the_region_of_to() {
 }
 
 #[test]
+fn events_that_never_expire_do_not_expire_in_the_copy() {
+    for keys in ["'postgres://a/audit#disable_cleanup=true'", "'dynamodb://events', audit_retention_period: '0'"] {
+        let cluster = storage(&format!("audit_events_uri: {keys}"));
+        let text = try_init(&cluster, "", &[("audit", "dynamodb://other")]).unwrap().text;
+        assert_eq!(text.matches("audit_retention_period: \"0s\"").count(), 2, "{text}");
+    }
+}
+
+#[test]
 fn hostile_values_stay_values() {
     let hostile = r#""${file:/etc/shadow} $${A} \"\n    force: true\r\u0085\u2028\u007f\\ # '""#;
     let Value::Text(original) = tree::parse("", hostile).unwrap().value else { panic!("not text") };

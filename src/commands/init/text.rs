@@ -120,8 +120,11 @@ fn with_scheme(keys: &Keys) -> Keys {
     }
 }
 
-/// Converts a retention in years or months to days, as Teleport does. driftless has neither unit.
+/// Converts a retention in years or months to days, as Teleport does. driftless has neither unit, and needs one for 0.
 fn in_days(keys: Keys) -> Keys {
+    if keys.str(RETENTION) == Some("0") {
+        return keys.set_text(RETENTION, "0s");
+    }
     let days =
         |(unit, days): (&str, u32)| keys.str(RETENTION)?.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(days);
     match [("y", 365), ("mo", 30)].into_iter().find_map(days) {
