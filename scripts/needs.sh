@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what is missing for a build ("build"), for the tests ("servers"), or for the tests of the status page
-# ("browser"), the alert rules ("monitoring") and the Debian package ("packages"). Changes nothing if nothing is missing.
+# ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure ("azure"). Changes nothing if
+# nothing is missing.
 set -euo pipefail
 
 missing=()
@@ -58,8 +59,9 @@ for part in "$@"; do
       need curl curl
       ;;
     monitoring) need promtool prometheus ;;
+    azure) need npm nodejs npm ;;
     packages) need mmdebstrap mmdebstrap ;;
-    *) echo "usage: needs.sh [build] [servers] [browser] [monitoring] [packages]" >&2; exit 2 ;;
+    *) echo "usage: needs.sh [build] [servers] [browser] [monitoring] [packages] [azure]" >&2; exit 2 ;;
   esac
 done
 
@@ -99,4 +101,10 @@ if [[ " $* " == *" servers "* ]]; then
   scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/dynamodb.sh
+fi
+
+if [[ " $* " == *" azure "* ]]; then
+  # Microsoft's emulator of Azure Blob Storage.
+  azurite=${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/fixtures/azurite
+  [ -d "$azurite/node_modules" ] || npm install --prefix "$azurite" --no-audit --no-fund --ignore-scripts azurite@3.37.0
 fi

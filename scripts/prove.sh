@@ -61,6 +61,11 @@ own_journal() { scripts/bench.sh journal; }
 failover() { tests failover::; }
 page() { scripts/needs.sh browser && tests page::; }
 package() { scripts/needs.sh build packages && scripts/dist.sh && scripts/package_test.sh; }
+cluster() { tests cluster::; }
+recordings() { tests objects::recordings; }
+announced() { tests objects::announced; }
+forged() { cargo test --locked --release --test it -- objects::forged --nocapture; }
+clouds() { scripts/needs.sh azure && tests objects::other_clouds; }
 secrets() { scripts/secrets.sh; }
 
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
@@ -94,4 +99,9 @@ prove 6.6 dynamodb-types types
 prove 7.1 failover failover
 prove 8.1 page page
 prove 8.2 package package
+prove 9.1 cluster cluster
+prove 9.2 recordings recordings
+prove 9.3 announced announced
+prove 9.5 forged forged
+prove 9.6 other-clouds clouds
 exit "$failed"

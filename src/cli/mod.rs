@@ -81,18 +81,7 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
-        Command::Check(check) if check.print_iam => {
-            for policy in commands::check::policies(&load(&check.target)?)? {
-                printer.policy(&policy)?;
-            }
-            Ok(Exit::Done)
-        }
-        Command::Check(check) => {
-            let findings = commands::check::check(&load(&check.target)?).await;
-            let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
-            printer.findings(findings)?;
-            Ok(if wrong { Exit::Failed } else { Exit::Done })
-        }
+        Command::Check(options) => check(&load(&options.target)?, options.print_iam, printer).await,
         Command::Promote(options) => failover::promote(load(&options.target)?, options, printer).await,
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => failover::drill(&with_rows(load(&options.target)?)?, options, printer).await,
@@ -146,6 +135,18 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         #[cfg(not(feature = "sqlite"))]
         Command::Demo(_) => Err(Error::config("run the demo: this build of driftless lacks the feature `sqlite`")),
     }
+}
+
+/// Prints the findings of `check`, or only the policies.
+async fn check(config: &Config, print_iam: bool, printer: Printer) -> Result<Exit> {
+    if print_iam {
+        commands::check::policies(config)?.iter().try_for_each(|policy| printer.policy(policy))?;
+        return Ok(Exit::Done);
+    }
+    let findings = commands::check::check(config).await;
+    let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
+    printer.findings(findings)?;
+    Ok(if wrong { Exit::Failed } else { Exit::Done })
 }
 
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.

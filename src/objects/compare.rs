@@ -30,8 +30,8 @@ impl<'a> Pairs<'a> {
     /// Returns a stream of all objects of the source. It skips objects that only the destination has: the source's
     /// lifecycle rules may have removed them, or a promoted cluster has written them.
     pub fn stream(self) -> BoxStream<'a, Result<Pair>> {
-        let next = async |mut pairs: Self| Ok(pairs.next().await?.map(|pair| (pair, pairs)));
-        futures_util::stream::try_unfold(self, move |pairs| next(pairs)).boxed()
+        let next = |mut pairs: Self| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
+        futures_util::stream::try_unfold(self, next).boxed()
     }
 
     async fn next(&mut self) -> Result<Option<Pair>> {

@@ -28,7 +28,7 @@ mod failover;
 mod filter;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod gone;
-#[cfg(all(feature = "dynamodb", feature = "objects", feature = "postgresql", feature = "sqlite"))]
+#[cfg(all(feature = "dynamodb", feature = "buckets", feature = "postgresql", feature = "sqlite"))]
 mod init;
 #[cfg(all(feature = "journal", feature = "sqlite"))]
 mod journal;

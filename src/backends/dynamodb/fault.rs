@@ -222,9 +222,10 @@ fn by_system(error: &(dyn StdError + 'static)) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use aws_sdk_dynamodb::error::ErrorMetadata;
+    use aws_sdk_dynamodb::error::{ConnectorError, ErrorMetadata};
 
     use super::*;
+    use crate::aws::fault::of_credentials;
 
     #[derive(Debug)]
     struct Said(ErrorMetadata);

@@ -1,5 +1,7 @@
 //! The claims, small in `make test` and at full size in `make prove`.
 
+#[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+mod cluster;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod damage;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]

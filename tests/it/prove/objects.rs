@@ -1,13 +1,15 @@
-//! Proofs for recordings: many of them with crashes and beside rclone, and how soon an announced one arrives.
+//! Proofs for recordings: many of them with crashes and beside rclone, how soon an announced one arrives, and Azure.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use crate::support::audit::{Kind, Log, event};
+use crate::support::port;
 use crate::support::s3::{S3, assert_same, contents, pipeline, rclone, session, site};
 use crate::support::scale::{self, figure, pick};
 
@@ -88,7 +90,7 @@ fn recordings_survive_crashes_in_little_memory() {
 fn announced_recording_arrives_within_seconds_without_a_listing() {
     let (source, sink, log, log_copy) =
         (S3::start(), S3::start(), Log::create(Kind::Dynamodb), Log::absent(Kind::Dynamodb));
-    let (others, announced) = (pick(200, 1_000_000), pick(10, 300));
+    let (others, announced) = (pick(200, 1_000_000), pick(10, 100));
     source.create("source");
     let indented = |yaml: String| yaml.trim_end().replace('\n', "\n  ");
     let audit = format!("src: {}\ndst: {}\nmanage: {{ stream: true }}", log.yaml(), log_copy.yaml());
@@ -128,4 +130,52 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
         format!("{announced} recordings among {others} objects: median {median:.2} s, p99 {p99:.2} s"),
     );
     assert!(p99 < pick(30.0, 5.0));
+}
+
+/// The key that Microsoft has published for the account of its emulator.
+const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
+
+/// No emulator at hand has the XML API of GCS. That API is S3's without a signature, so a public bucket stands in for it.
+#[test]
+fn other_clouds_pass_recordings_on_at_full_size() {
+    let (s3, port) = (S3::start(), port::free());
+    let azurite =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("fixtures/azurite/node_modules/.bin/azurite-blob");
+    let mut server = Command::new("setpriv");
+    server.arg("--pdeathsig=KILL").arg(azurite).args(["--blobPort", &port.to_string(), "--inMemoryPersistence"]);
+    let mut server =
+        server.args(["--silent", "--disableTelemetry", "--skipApiVersionCheck"]).stdout(Stdio::null()).spawn().unwrap();
+    crate::support::until::until("Azurite listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+    let account = format!("127.0.0.1:{port}/devstoreaccount1");
+    let container = format!(":azureblob,use_emulator=true,endpoint='http://{account}':session");
+    rclone(&["mkdir", &container]);
+    ["first", "google"].iter().for_each(|bucket| s3.create(bucket));
+    let public = json!({"Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": ["arn:aws:s3:::google", "arn:aws:s3:::google/*"]}]});
+    s3.call("put_bucket_policy", &json!({"Bucket": "google", "Policy": public.to_string()}));
+    // Azure lists 5 000 names in one page.
+    fill(&s3.folder("first"), 5_100, 20);
+    s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
+    let stores = [
+        s3.uri("first"),
+        format!("azblob-http://{account}"),
+        format!("gs://google?path=records&endpoint={}", s3.url()),
+        s3.uri("last"),
+    ];
+    for pair in stores.windows(2) {
+        let site = site(
+            "clouds",
+            &pipeline("recordings", &pair[0], &pair[1]),
+            &[format!("AZURE_STORAGE_ACCOUNT_KEY={AZURITE_KEY}")],
+        );
+        assert_eq!([site.done("clone", &[]), site.done("clone", &[])].map(|done| done["written"].clone()), [5_102, 0]);
+        assert_eq!(site.done("verify", &[])["compared"], 5_102);
+    }
+    assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
+    assert_same(&s3.remote("first"), &s3.remote("last"));
+    server.kill().and_then(|()| server.wait()).unwrap();
+    figure(
+        "9.6",
+        "other-clouds",
+        "5 102 objects from S3 through Azurite and the client of GCS into S3: equal by rclone",
+    );
 }

@@ -1,5 +1,7 @@
 //! What several tests need: servers, and independent ways to read stores.
 
+#[cfg(all(feature = "dynamodb", feature = "postgresql"))]
+pub mod audit;
 #[cfg(feature = "dynamodb")]
 pub mod boto;
 #[cfg(feature = "journal")]

@@ -18,6 +18,7 @@ pub struct S3 {
     child: Child,
     folder: tempfile::TempDir,
     port: u16,
+    region: &'static str,
     boto: Boto,
 }
 
@@ -85,11 +86,11 @@ impl S3 {
     }
 
     /// Starts a server that refuses requests for other regions. boto3 reaches only one of `us-east-1`.
-    pub fn start_in(region: &str) -> Self {
+    pub fn start_in(region: &'static str) -> Self {
         let (folder, port) = (tempfile::tempdir().unwrap(), super::port::free());
         ["versions", "buckets"].iter().for_each(|name| std::fs::create_dir(folder.path().join(name)).unwrap());
         let boto = Boto::of("s3", &format!("http://127.0.0.1:{port}"));
-        Self { child: serve(folder.path(), port, region), folder, port, boto }
+        Self { child: serve(folder.path(), port, region), folder, port, region, boto }
     }
 
     /// Kills the server.
@@ -100,7 +101,7 @@ impl S3 {
 
     /// Starts the killed server again, at the same address.
     pub fn restart(&mut self) {
-        self.child = serve(self.folder.path(), self.port, "us-east-1");
+        self.child = serve(self.folder.path(), self.port, self.region);
     }
 
     pub fn url(&self) -> String {
@@ -109,12 +110,15 @@ impl S3 {
 
     /// Teleport's URI of a bucket, or of a path in it.
     pub fn uri(&self, path: &str) -> String {
-        format!("s3://{path}?region=us-east-1&endpoint={}", self.url())
+        format!("s3://{path}?region={}&endpoint={}", self.region, self.url())
     }
 
     /// rclone's name of a bucket, or of a path in it.
     pub fn remote(&self, path: &str) -> String {
-        format!(":s3,provider=Other,access_key_id=test,secret_access_key={SECRET},endpoint='{}':{path}", self.url())
+        let (url, region) = (self.url(), self.region);
+        format!(
+            ":s3,provider=Other,access_key_id=test,secret_access_key={SECRET},region={region},endpoint='{url}':{path}"
+        )
     }
 
     /// The folder in which the server keeps a bucket. A file there is an object.
