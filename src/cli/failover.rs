@@ -47,32 +47,30 @@ pub(super) async fn promote(mut config: Config, options: &Promote, printer: Prin
         let may = looked.iter().all(|receipt| receipt.refusals.is_empty());
         return Ok(if may { Exit::Done } else { Exit::Failed });
     }
-    let mut confirmed = Confirmed { source_lost: true, servers_stopped: true };
-    for receipt in looked.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty()) {
-        if receipt.source == Source::Lost && !options.source_lost {
-            confirmed.source_lost &= asked(
-                "--source-lost",
-                &format!(
-                    "{}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has \
-                 will never be merged.",
-                    foreseen(receipt)
-                ),
-            )?;
-        }
-        if !receipt.servers.is_empty() && !options.servers_stopped {
-            confirmed.servers_stopped &= asked(
-                "--servers-stopped",
-                &format!(
-                    "{}\nThese auth servers may still write to the source: {}.\nHave you stopped them for good?",
-                    foreseen(receipt),
-                    receipt.servers.join("; ")
-                ),
-            )?;
-        }
-    }
+    let confirmed = confirm(&looked, options)?;
     let mut told = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
     promote::promote(config, looked, confirmed, &mut told).await?;
     promote_objects(&objects, false, printer).await.map(|()| Exit::Done)
+}
+
+/// Asks the operator what the options have not confirmed: once for all lost sources, and once for all auth servers.
+fn confirm(looked: &[Receipt], options: &Promote) -> Result<Confirmed> {
+    let open = || looked.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
+    let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(foreseen).collect();
+    let question = format!(
+        "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will never \
+         be merged."
+    );
+    let source_lost = lost.is_empty() || options.source_lost || asked("--source-lost", &question)?;
+    let used = || open().filter(|receipt| !receipt.servers.is_empty());
+    let servers: Vec<String> = used().flat_map(|receipt| receipt.servers.clone()).collect();
+    let question = format!(
+        "{}\nThese auth servers may still write to the source: {}.\nHave you stopped them for good?",
+        used().map(foreseen).collect::<String>(),
+        servers.join("; ")
+    );
+    let servers_stopped = servers.is_empty() || options.servers_stopped || asked("--servers-stopped", &question)?;
+    Ok(Confirmed { source_lost, servers_stopped })
 }
 
 /// Copies the last objects, and prints their receipts. Comes last, because auth servers may start without them.

@@ -58,8 +58,8 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
     if src.layout != dst.layout {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
-    if src.contains(&dst) {
-        return Err(section.wrong("dst", "is `src`, or a part of it; choose another destination"));
+    if src.contains(&dst) || dst.contains(&src) {
+        return Err(section.wrong("dst", "overlaps `src`; choose another destination"));
     }
     let announced_by = section.text("announced_by")?;
     if announced_by.is_some() && src.layout != Layout::Recordings {

@@ -54,31 +54,36 @@ impl Logs {
     /// Appends all new whole lines to the copies, and calls `appended` with them.
     ///
     /// # Errors
-    /// If a file cannot be read or written.
+    /// If a file cannot be read or written. All other files are copied then.
     pub async fn pass(&mut self, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
         let files: Vec<Object> = self.source.list("", "").try_collect().await?;
-        for file in files {
-            tally.listed.add(&file);
-            let mut has_grown = false;
-            while self.equal.get(&file.name) != Some(&file.tag) {
-                let (from, size) = (self.source.root.join(&file.name), file.size);
-                match self.sink.blocking("append to", &file.name, move |_, to| step(&from, size, to)).await? {
-                    Step::Appended(lines) => {
-                        appended(&lines);
-                        has_grown = true;
-                    }
-                    Step::Equal => drop(self.equal.insert(file.name.clone(), file.tag.clone())),
-                    Step::Different => {
-                        tally.different.add(&file);
-                        break;
-                    }
+        let mut first = Ok(());
+        for file in &files {
+            tally.listed.add(file);
+            first = first.and(self.follow(file, tally, appended).await);
+        }
+        let source = self.source.root.clone();
+        first.and(self.sink.blocking("create", LINK, move |sink, _| link(&source, &files, &sink.root)).await)
+    }
+
+    async fn follow(&mut self, file: &Object, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
+        let mut has_grown = false;
+        while self.equal.get(&file.name) != Some(&file.tag) {
+            let (from, size) = (self.source.root.join(&file.name), file.size);
+            match self.sink.blocking("copy lines to", &file.name, move |_, to| step(&from, size, to)).await? {
+                Step::Appended(lines) => {
+                    appended(&lines);
+                    has_grown = true;
+                }
+                Step::Equal => drop(self.equal.insert(file.name.clone(), file.tag.clone())),
+                Step::Different => {
+                    tally.different.add(file);
+                    return Ok(());
                 }
             }
-            if has_grown {
-                tally.missing.add(&file);
-                let (source, name) = (self.source.root.clone(), file.name);
-                self.sink.blocking("create", LINK, move |sink, _| link(&source, &name, &sink.root)).await?;
-            }
+        }
+        if has_grown {
+            tally.missing.add(file);
         }
         Ok(())
     }
@@ -156,11 +161,14 @@ fn compare(from: &Path, size: u64, to: &Path, lag: std::time::Duration) -> io::R
     next_lines(&source, copied, size)
 }
 
-/// If the link of the folder `source` leads to the file `name`, makes the link of `sink` lead to its copy.
-fn link(source: &Path, name: &str, sink: &Path) -> io::Result<()> {
+/// If the link of the folder `source` leads to one of `files`, makes the link of `sink` lead to its copy.
+fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
+    let Ok(target) = fs::read_link(source.join(LINK)) else { return Ok(()) };
     // The server may know the folder under another path, so compare only the end.
-    let leads_there = |folder: &Path| fs::read_link(folder.join(LINK)).is_ok_and(|target| target.ends_with(name));
-    if !leads_there(source) || leads_there(sink) {
+    let names = files.iter().map(|file| &file.name).filter(|name| target.ends_with(name));
+    let Some(name) = names.max_by_key(|name| name.len()) else { return Ok(()) };
+    // Teleport's own link is absolute. Then a server runs on the destination.
+    if fs::read_link(sink.join(LINK)).is_ok_and(|old| old.is_absolute() || old == Path::new(name)) {
         return Ok(());
     }
     let new = sink.join(UNFINISHED).join(uuid::Uuid::new_v4().to_string());

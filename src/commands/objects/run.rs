@@ -163,8 +163,8 @@ impl Follower<'_> {
         // Read the status first: an event is announced before it counts as copied.
         let (status, backlog) = (announcer.status.get(), announcer.queue.backlog());
         let until = status.complete.map(|complete| backlog.oldest.map_or(complete, |oldest| oldest.min(complete)));
-        // After a gap, a resync copies events without announcing them. Another owner may have run between two epochs.
-        let losses = status.gaps + status.epoch + backlog.dropped;
+        // After a gap, a resync copies events without announcing them.
+        let losses = status.gaps + backlog.dropped;
         matches!(status.state, State::CatchingUp | State::Following).then_some(Announced { losses, until })
     }
 
@@ -233,6 +233,7 @@ impl Follower<'_> {
             let (objects, copied) = (tally.listed.objects, tally.missing.objects);
             tracing::info!(stream, objects, copied, "listed both sides and copied the missing objects");
         }
+        self.route.status.update(|status| status.left_out = tally.left_out.objects);
         remarks(tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
         self.concern(difference(tally));
     }
@@ -282,6 +283,9 @@ impl Follower<'_> {
             let (announced, open, stands_by) = (self.announced(), self.open(), self.stands_by());
             let (complete, usual_age) = {
                 let mut schedule = self.schedule();
+                if stands_by {
+                    schedule.forget_listing();
+                }
                 schedule.follow(announced);
                 // The audit events themselves are a few seconds old.
                 (schedule.complete, if schedule.is_covered(announced) { 5_000_000 } else { schedule.patience })

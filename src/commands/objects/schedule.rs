@@ -62,6 +62,11 @@ impl Schedule {
         announced.is_some_and(|announced| self.listed.is_some_and(|(_, losses)| losses == Some(announced.losses)))
     }
 
+    /// Makes a full listing due. Call it while another process gets the announcements.
+    pub(super) fn forget_listing(&mut self) {
+        self.listed = None;
+    }
+
     /// Moves [`Schedule::complete`] forward, as far as the announcements prove.
     pub(super) fn follow(&mut self, announced: Option<Announced>) {
         if self.is_covered(announced) {

@@ -197,9 +197,9 @@ fn begin(config: &Config, pipeline: &Pipeline) -> Receipt {
 
 /// Adds the settings with which auth servers use the copies of their audit events and recordings.
 fn other_backends(config: &Config, receipt: &mut Receipt) {
-    let tables = config.pipelines.iter().filter(|one| one.is_audit).filter_map(|one| one.dst.audit_uri());
+    let audit = config.pipelines.iter().filter(|one| one.is_audit);
+    let events: Vec<String> = audit.filter_map(|one| one.dst.audit_uri()).collect();
     let copies = |layout| config.object_pipelines.iter().map(|one| &one.dst).filter(move |dst| dst.layout == layout);
-    let events: Vec<String> = tables.chain(copies(ObjectLayout::AuditLog).map(|dst| dst.uri.clone())).collect();
     let recordings = copies(ObjectLayout::Recordings).next();
     if !receipt.chart_values.is_empty() {
         let table = events.iter().find_map(|uri| uri.strip_prefix("dynamodb://")?.split('?').next());
@@ -207,6 +207,10 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
         let values = [("aws.auditLogTable", table.map(str::to_owned)), ("aws.sessionRecordingBucket", bucket)];
         receipt.chart_values.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
     }
+    let logs = copies(ObjectLayout::AuditLog).map(|dst| {
+        format!("the audit log files are in {dst}; make that folder `log` in `data_dir`, or the one in `audit_events_uri`")
+    });
+    receipt.warnings.extend(logs);
     // Athena's URI also names a topic, a queue and a table, which driftless does not know.
     if let Some(athena) = copies(ObjectLayout::Athena).next() {
         let what = format!(
