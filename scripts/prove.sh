@@ -66,6 +66,7 @@ recordings() { tests objects::recordings; }
 announced() { tests objects::announced; }
 forged() { cargo test --locked --release --test it -- objects::forged --nocapture; }
 clouds() { scripts/needs.sh azure && tests objects::other_clouds; }
+audit() { tests audit::; }
 secrets() { scripts/secrets.sh; }
 
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
@@ -104,4 +105,5 @@ prove 9.2 recordings recordings
 prove 9.3 announced announced
 prove 9.5 forged forged
 prove 9.6 other-clouds clouds
+prove 9.4 audit-events audit
 exit "$failed"

@@ -5,6 +5,8 @@
 
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod altered;
+#[cfg(all(feature = "dynamodb", feature = "journal", feature = "postgresql"))]
+mod audit;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod capture;
 mod cli;

@@ -1,0 +1,200 @@
+//! `layout: audit`: Teleport's audit events between DynamoDB and PostgreSQL, as boto3 and `psql` see them.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use driftless::commands::route::Route;
+use driftless::config::{self, Config};
+use driftless::pool::Pool;
+use driftless::yaml::Process;
+use serde_json::{Value, json};
+
+use crate::support::audit::Kind::{Dynamodb, Postgresql};
+use crate::support::audit::{APP, Kind, Log, NIL, event, events, item};
+use crate::support::program::Site;
+use crate::support::teleport::PG_SCHEMA;
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn parse(text: &str) -> Result<Config, String> {
+    config::parse("clone.yaml", text, &Process).map_err(|error| error.to_string())
+}
+
+fn assert_checked(site: &Site) {
+    let found = site.run("check", &[]);
+    assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
+}
+
+#[test]
+fn dynamodb_to_postgresql_and_back_has_each_event_once() {
+    there_and_back(Dynamodb, Postgresql);
+}
+
+#[test]
+fn postgresql_to_dynamodb_and_back_has_each_event_once() {
+    there_and_back(Postgresql, Dynamodb);
+}
+
+#[test]
+fn postgresql_to_postgresql_and_back_keeps_the_last_events_of_the_old_store() {
+    there_and_back(Postgresql, Postgresql);
+}
+
+fn there_and_back(from: Kind, to: Kind) {
+    let (old, new) = (Log::create(from), Log::absent(to));
+    old.emit(&events(0..40));
+    let site = Site::new("audit-back", &old.pipeline(&new));
+    assert_checked(&site);
+    let _running = site.start("run", &[]);
+    site.wait("the copy begins", PATIENCE, || site.log().contains("consistent"));
+    old.emit(&events(40..50));
+    let receipt = site.done("promote", &[]);
+    assert!(receipt["warnings"].to_string().contains("`driftless verify -p audit_"), "{receipt}");
+
+    // Each store gets events that the other one lacks.
+    old.emit(&events(50..55));
+    new.emit(&events(55..65));
+    let before = old.dump();
+    let back = site.run("reverse", &[]);
+    assert_eq!(back.code, Some(0), "{}", back.stderr);
+    std::fs::write(site.config(), back.stdout).unwrap();
+    assert_checked(&site);
+    let running = site.start("run", &[]);
+    new.emit(&events(65..70));
+    site.until_caught_up(PATIENCE);
+    old.assert_holds(&events(0..70));
+    let after = old.dump();
+    assert!(before.iter().all(|row| after.contains(row)), "the way back has rewritten an event");
+    assert_eq!(site.done("verify", &[])["equal"], true);
+    assert!(running.stop(PATIENCE).success());
+    site.run("drop-slot", &[]);
+}
+
+#[test]
+fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
+    let (source, sink) = (Log::create(Postgresql), Log::absent(Dynamodb));
+    let insert = |time: &str, data: &str| {
+        source.sql(&format!("insert into events values ({time}, gen_random_uuid(), 'x', '{NIL}', {data}, {time})"))
+    };
+    let unfit = || {
+        insert("now()", "json_build_object('a', repeat('planted-', 60000))");
+        insert("now()", "'[]'");
+        insert("now()", r#"'{"": 1e200}'"#);
+        insert("'infinity'", "'{}'");
+        insert("now() - '31 days'::interval", "'{}'");
+    };
+    source.emit(&events(0..20));
+    unfit();
+    let yaml = source.pipeline(&sink).replace("stream_settle", "audit_retention_period: 720h, stream_settle");
+    let site = Site::new("audit-unfit", &yaml);
+    let copied = site.done("clone", &[]);
+    assert_eq!([&copied["items"], &copied["skipped_unstorable"], &copied["skipped_expired"]], [20, 4, 1]);
+
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    unfit();
+    source.emit(&events(20..30));
+    source.delete(APP.0);
+    source.sql("insert into audit_version values (2); update events set creation_time = creation_time");
+    assert!(site.until_caught_up(PATIENCE)["left_out"].as_u64() >= Some(4));
+    running.kill();
+    site.wait("the slot is dropped", PATIENCE, || site.run("drop-slot", &[]).code == Some(0));
+    source.emit(&events(30..40));
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    sink.assert_holds(&events(0..40));
+    sink.assert_retention(30);
+    let verified = site.done("verify", &[]);
+    assert_eq!((&verified["equal"], &verified["left_out"]), (&json!(true), &json!(8)));
+    assert!(running.stop(PATIENCE).success());
+    site.done("drop-slot", &[]);
+}
+
+#[test]
+fn verify_finds_and_repairs_lost_and_forged_events() {
+    let (source, sink) = (Log::create(Dynamodb), Log::create(Postgresql));
+    source.emit(&events(0..20));
+    let mut broken = item(&event(100));
+    broken["FieldsMap"] = json!({"M": {"set": {"SS": ["a"]}}});
+    source.call("put_item", json!({"Item": broken}));
+    let site = Site::new("audit-repair", &source.pipeline(&sink));
+    assert_eq!(site.done("clone", &[])["skipped_unstorable"], 1);
+    sink.delete(APP.0);
+    sink.sql("update events set event_data = '{}' where event_type = 'session.end'");
+    sink.emit(&events(20..23));
+    let found = site.run("verify", &["--json"]).json();
+    assert_eq!([&found["missing"], &found["different"], &found["extra"]], [4, 4, 0]);
+    assert_eq!(site.done("verify", &["--repair"])["repaired"], 8);
+    sink.assert_holds(&events(0..23));
+}
+
+#[test]
+fn state_and_events_may_share_their_databases() {
+    let (source, sink) = (Log::create(Postgresql), Log::absent(Postgresql));
+    source.sql(PG_SCHEMA);
+    source.emit(&events(0..10));
+    let audit = format!("{{ src: {}, dst: {} }}", source.yaml(), sink.yaml());
+    let site = Site::new("audit-shared", &format!("pipelines: [{audit}, {}]", audit.replace(", layout: audit", "")));
+    source.sql("insert into kv values ('/a', 'b', null, gen_random_uuid())");
+    site.done("clone", &[]);
+    sink.assert_holds(&events(0..10));
+    assert_eq!(sink.sql("select count(*) from kv"), "1");
+}
+
+#[test]
+fn uploads_in_the_tail_are_announced_before_their_batch() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for from in [Dynamodb, Postgresql] {
+        let log = Log::create(from);
+        log.emit(&events(0..5));
+        let site = Site::new("audit-announce", &log.pipeline(&Log::absent(Postgresql)));
+        let config = config::load(&site.config()).unwrap();
+        let announced = Arc::new(Mutex::new(Vec::new()));
+        runtime.block_on(async {
+            let (mut route, all) = (Route::open(&config, &config.pipelines[0]).unwrap(), Arc::clone(&announced));
+            route.announce_to(Arc::new(move |sid| all.lock().unwrap().push(Value::from(sid))));
+            let source = route.source.source.unwrap();
+            let (pin, pool) = (source.pin().await.unwrap(), Pool::new(4, 1 << 20));
+            let mut upload = event(9);
+            upload["event"] = "session.upload".into();
+            log.emit(&[events(5..9), vec![upload]].concat());
+            let (mut tail, mut changes) = (source.tail(&pin, &pool).await.unwrap(), 0);
+            while changes < 5 {
+                let batch = tail.next().await.unwrap();
+                changes += batch.rows().filter(|row| !row.table.goes_along()).count();
+            }
+        });
+        let announced = announced.lock().unwrap();
+        assert!(announced.len() == 2 && announced.contains(&event(8)["sid"]) && announced.contains(&APP.0.into()));
+        site.run("drop-slot", &[]);
+    }
+}
+
+#[test]
+fn wrong_audit_configurations_say_what_to_change() {
+    let (pg, table) = ("type: postgresql, conn_string: h", "{type: dynamodb, table_name: events, layout: audit}");
+    for (src, rest, wanted) in [
+        ("type: sqlite, path: /a, layout: audit".to_owned(), "", "can be `audit` only for dynamodb and postgresql"),
+        (format!("{pg}, layout: raw, tables: [a.b]"), "", "`layout` must be the same in `src` and `dst`"),
+        (format!("{pg}, layout: audit, tables: [a.b]"), "", "`layout: audit` knows Teleport's tables"),
+        (format!("{pg}, layout: audit"), "exclude: [/a]", "`layout: audit` copies every event"),
+    ] {
+        let error = parse(&format!("src: {{{src}}}\ndst: {table}\n{rest}")).unwrap_err();
+        assert!(error.contains(wanted), "{error}");
+    }
+}
+
+#[test]
+fn audit_uris_have_teleports_form_and_no_password() {
+    for (dst, wanted) in [
+        ("type: dynamodb, table_name: copy, region: eu-west-1", "dynamodb://copy?region=eu-west-1"),
+        (
+            "type: postgresql, conn_string: 'postgres://a%40b:planted-1@h:5433/d?sslmode=require', auth_mode: azure",
+            "postgresql://a%40b@h:5433/d?sslmode=require#auth_mode=azure",
+        ),
+        ("type: postgresql, conn_string: 'host=/run password=planted-1 dbname=d'", "postgresql:///d?host=%2Frun"),
+    ] {
+        let yaml = format!("src: {{type: dynamodb, table_name: events, layout: audit}}\ndst: {{{dst}, layout: audit}}");
+        assert_eq!(parse(&yaml).unwrap().pipelines[0].dst.audit_uri().as_deref(), Some(wanted));
+    }
+}

@@ -1,0 +1,82 @@
+//! Copies audit events by all four routes, and kills the program during the first copy and while events arrive. At the
+//! end, Teleport's searches must find each event once on both sides, as boto3 and `psql` run them.
+
+use std::time::{Duration, Instant};
+
+use crate::support::audit::Kind::{Dynamodb, Postgresql};
+use crate::support::audit::{Kind, Log, events};
+use crate::support::program::Site;
+use crate::support::scale::{figure, pick};
+
+const PATIENCE: Duration = Duration::from_secs(300);
+
+#[test]
+fn events_from_dynamodb_to_dynamodb_survive_kills() {
+    route(Dynamodb, Dynamodb);
+}
+
+#[test]
+fn events_from_dynamodb_to_postgresql_survive_kills() {
+    route(Dynamodb, Postgresql);
+}
+
+#[test]
+fn events_from_postgresql_to_dynamodb_survive_kills() {
+    route(Postgresql, Dynamodb);
+}
+
+#[test]
+fn events_from_postgresql_to_postgresql_survive_kills() {
+    route(Postgresql, Postgresql);
+}
+
+fn route(from: Kind, to: Kind) {
+    let (count, kills) = (pick(200, 20_000), pick(2, 10));
+    let (source, sink, all) = (Log::create(from), Log::absent(to), events(0..count));
+    let (first, later) = all.split_at(all.len() / 2);
+    source.emit(first);
+    let site = Site::new("audit", &source.pipeline(&sink));
+    let begun = Instant::now();
+    let status = || {
+        let finished = site.run("status", &["--json"]);
+        serde_json::from_str::<serde_json::Value>(&finished.stdout).unwrap_or_default()["pipelines"][0].take()
+    };
+    let mut in_copy = 0;
+    for part in later.chunks(later.len() / kills) {
+        let running = site.start("run", &[]);
+        // Each process gets as far as its first write, so that the kills hit the first copy, too.
+        let mut seen = status();
+        let half = part.len() / 2;
+        source.emit(&part[..half]);
+        site.wait("the program writes", PATIENCE, || {
+            seen = status();
+            seen["changes"].as_u64() > Some(0)
+        });
+        running.kill();
+        in_copy += usize::from(seen["state"] == "snapshot");
+        source.emit(&part[half..]);
+    }
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let (seconds, memory) = (begun.elapsed().as_secs_f64(), running.peak_memory() >> 20);
+    let verified = site.done("verify", &[]);
+    assert_eq!(verified["equal"], true);
+    assert!(running.stop(PATIENCE).success());
+    site.run("drop-slot", &[]);
+
+    source.assert_holds(&all);
+    sink.assert_holds(&all);
+    sink.assert_retention(365);
+    if from == to {
+        assert!(source.dump() == sink.dump(), "the rows differ");
+        assert_eq!(sink.schema(), source.schema());
+    } else {
+        assert_eq!(sink.schema(), Log::create(to).schema());
+    }
+    let text = format!(
+        "{from:?}→{to:?}: {count} events, {kills} kills ({in_copy} in the first copy), {seconds:.1} s, {memory} MiB; \
+         verify {:.1} s; searches, indexes and expiry are equal",
+        verified["seconds"].as_f64().unwrap()
+    );
+    figure("9.4", "audit-events", text.replace("Dynamodb", "dynamodb").replace("Postgresql", "postgresql"));
+}
