@@ -1,9 +1,12 @@
 //! `promote`, `drill`, `gate`, `reverse` and `forget`: prints their results. `promote` first asks for confirmation if
 //! the source does not answer, or if auth servers may still write to it.
 
+use std::fs::{File, Permissions};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -78,7 +81,10 @@ async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer
     for receipt in join_all(routes.iter().map(|route| Box::pin(once::promote(route, dry_run)))).await {
         let Receipt { pipeline, last_change, objects, .. } = &receipt;
         let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
-            (Some(count), _) => format!("has all {} objects of the source", number(count)),
+            (Some(count), _) if receipt.warnings.is_empty() => {
+                format!("has all {} objects of the source", number(count))
+            }
+            (Some(count), _) => format!("has {} objects of the source", number(count)),
             (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
             (None, None) => "may lack any object: no driftless process of this machine has completed it".to_owned(),
         };
@@ -217,8 +223,20 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
             )));
         }
     }
-    printer.text(&commands::reverse::reverse(&target.config, &target.pipelines)?)?;
-    Ok(Exit::Done)
+    let text = commands::reverse::reverse(&target.config, &target.pipelines)?;
+    protect_like(&target.config);
+    printer.text(&text).map(|()| Exit::Done)
+}
+
+/// If stdout is a file, gives it the owner and the mode of `original`. The way back holds the same passwords.
+fn protect_like(original: &Path) {
+    let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
+    let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };
+    if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {
+        // Only root may give a file away. Otherwise no group gets the file, because it may be another one.
+        let is_given = fchown(&output, Some(original.uid()), Some(original.gid())).is_ok();
+        drop(output.set_permissions(Permissions::from_mode(original.mode() & if is_given { 0o666 } else { 0o606 })));
+    }
 }
 
 pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {

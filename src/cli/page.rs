@@ -98,8 +98,8 @@ fn without_source(status: &Status, now: Micros) -> Headline {
         Some(seconds) => (
             span(seconds),
             format!(
-                "The copy has everything up to {}. If the source is lost for good, run <code>driftless promote -p \
-                 {name}</code> with its configuration.",
+                "The copy has everything up to {}. If the source is lost for good, run <code>driftless promote</code> \
+                 with its configuration.",
                 time(now - (seconds * 1e6) as Micros)
             ),
         ),

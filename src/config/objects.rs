@@ -58,7 +58,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
     if src.layout != dst.layout {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
-    if src.contains(&dst) || dst.contains(&src) {
+    if src.overlaps(&dst) {
         return Err(section.wrong("dst", "overlaps `src`; choose another destination"));
     }
     let announced_by = section.text("announced_by")?;

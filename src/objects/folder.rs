@@ -1,7 +1,7 @@
 //! The objects in a folder, which may be on a network file system.
 //!
 //! A new file gets its name only after all its bytes are on the disk. Other users cannot read it. Symbolic links below
-//! the folder are neither listed nor followed. The folder store of `object_store` does not fit here: it lists in no
+//! the folder are listed as unreadable, and never followed. The folder store of `object_store` does not fit here: it lists in no
 //! order, and cannot resume an upload.
 
 use std::collections::{BinaryHeap, HashSet};
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::error::{Error, Fault, Result};
 use crate::model::Finding;
-use crate::objects::layout::{Layout, UNFINISHED};
+use crate::objects::layout::{LINK, Layout, UNFINISHED};
 use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
 
@@ -74,11 +74,13 @@ impl Folder {
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(self.root.join(&folder))? {
                 let entry = entry?;
-                let Some(name) = entry.file_name().to_str().map(|name| format!("{folder}{name}")) else { continue };
-                let kind = entry.file_type()?;
-                if kind.is_dir() && self.layout.has_folder(&name) {
+                let (name, kind) = (format!("{folder}{}", entry.file_name().to_string_lossy()), entry.file_type()?);
+                let is_folder = self.layout.has_folder(&name) && name != LINK;
+                let is_object =
+                    if kind.is_dir() { is_folder } else { self.layout.has(&name) || (kind.is_symlink() && is_folder) };
+                if kind.is_dir() && is_folder && entry.file_name().to_str().is_some() {
                     folders.push(name + "/");
-                } else if kind.is_file() && name.starts_with(prefix) && *name > *after && self.layout.has(&name) {
+                } else if is_object && name.starts_with(prefix) && *name > *after {
                     names.push(name);
                     if names.len() > PAGE {
                         names.pop();
@@ -96,9 +98,13 @@ impl Folder {
         let mut objects = Vec::with_capacity(names.len());
         for name in names {
             match self.root.join(&name).symlink_metadata() {
-                Ok(file) => objects.push(Object { name, size: file.len(), tag: tag(&file), ..Object::default() }),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
+                Ok(file) if file.is_file() => {
+                    objects.push(Object { name, size: file.len(), tag: tag(&file), ..Object::default() });
+                }
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                // A name that is not UTF-8 leads to no file.
+                Err(_) if !name.contains(char::REPLACEMENT_CHARACTER) => {}
+                _ => objects.push(Object { name, is_unreadable: true, ..Object::default() }),
             }
         }
         // Look at the uploads last. If one ends in between, its file has another tag, and `read` refuses it.
@@ -120,8 +126,16 @@ impl Folder {
         self.root.join(UNFINISHED).join(id)
     }
 
+    /// Fails if [`Objects::make`] has not prepared this folder. Then its file system is probably no longer mounted.
+    pub(super) fn require_made(&self) -> io::Result<()> {
+        let gone =
+            "the destination is no longer the folder that driftless has opened; mount it again, or restart driftless";
+        self.root.join(UNFINISHED).try_exists()?.then_some(()).ok_or_else(|| io::Error::other(gone))
+    }
+
     /// Creates an empty unfinished file, and returns its id.
     fn begin_file(&self) -> io::Result<(String, File)> {
+        self.require_made()?;
         let id = Uuid::new_v4().to_string();
         let file = OpenOptions::new().write(true).create_new(true).mode(0o640).open(self.unfinished(&id))?;
         Ok((id, file))
@@ -162,6 +176,11 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
+/// Replaces the error for a missing file by one that [`Folder::blocking`] turns into [`Fault::PositionLost`].
+fn gone(error: io::Error, what: &str) -> io::Error {
+    if error.kind() == ErrorKind::NotFound { io::Error::new(ErrorKind::StaleNetworkFileHandle, what) } else { error }
+}
+
 fn tag(file: &Metadata) -> String {
     format!("{} {}.{}", file.len(), file.mtime(), file.mtime_nsec())
 }
@@ -184,7 +203,7 @@ impl Objects for Folder {
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
         let listed = object.tag.clone();
         self.blocking("read", &object.name, move |_, path| {
-            let file = no_link().open(path)?;
+            let file = no_link().open(path).map_err(|error| gone(error, "the file is gone"))?;
             if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE) {
                 std::thread::sleep(SETTLE - age);
             }
@@ -213,10 +232,10 @@ impl Objects for Folder {
     fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
-            let file = no_link().write(true).open(folder.unfinished(&id)).map_err(|error| match error.kind() {
-                ErrorKind::NotFound => io::Error::new(ErrorKind::StaleNetworkFileHandle, "its first parts are gone"),
-                _ => error,
-            })?;
+            let file = no_link()
+                .write(true)
+                .open(folder.unfinished(&id))
+                .map_err(|error| gone(error, "its first parts are gone"))?;
             file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
         })
     }
@@ -274,8 +293,9 @@ mod tests {
         }
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
         let folder = Folder::new(dir.path(), Layout::Raw);
-        let listed: Vec<String> = folder.list("", "").map_ok(|object| object.name).try_collect().await.unwrap();
+        let mut listed: Vec<Object> = folder.list("", "").try_collect().await.unwrap();
+        assert!(listed.pop().is_some_and(|link| link.name == "link" && link.is_unreadable));
         names.sort();
-        assert!(listed == names);
+        assert!(listed.into_iter().map(|object| object.name).eq(names));
     }
 }

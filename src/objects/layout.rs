@@ -5,6 +5,9 @@
 /// The folder in which a destination folder keeps the files that are still being written.
 pub const UNFINISHED: &str = ".driftless";
 
+/// The symbolic link to the newest audit log file.
+pub const LINK: &str = "events.log";
+
 /// What a bucket or folder holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Layout {
@@ -40,7 +43,7 @@ impl Layout {
         let is_wanted = match self {
             Self::Recordings => !file.starts_with('.') && !file.ends_with(".lock"),
             Self::Athena => file.ends_with(".parquet"),
-            Self::AuditLog => file.ends_with(".log"),
+            Self::AuditLog => file.ends_with(".log") && name != LINK,
             Self::Raw => true,
         };
         is_wanted && !file.is_empty() && folder.is_none_or(|folder| self.has_folder(folder))

@@ -1,54 +1,78 @@
 //! Copies Teleport's audit log files from folder to folder. Each server appends one line of JSON for each event to the
 //! file of the day, and the symbolic link `events.log` leads to the newest file.
 //!
-//! Invariant: the copy of a file only grows, and only while its end equals the source's bytes at the same place. So
-//! driftless leaves alone a file that a promoted server has written to, or whose source was rewritten.
+//! Invariant: the copy of a file only grows, and only while its end equals the source's bytes at the same place. If
+//! they differ, the file has *forked*: a promoted server has written to the copy, or the source was rewritten. Each side
+//! then has events that the other lacks, so driftless keeps the copy and begins another one, `<name>.fork-1`.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 
 use crate::error::Result;
 use crate::objects::folder::{Folder, make_folder, no_link, read_range};
-use crate::objects::layout::UNFINISHED;
+use crate::objects::layout::{LINK, UNFINISHED};
 use crate::objects::pass::Tally;
 use crate::objects::store::{Object, Objects as _};
 
-/// The symbolic link to the newest file.
-const LINK: &str = "events.log";
 /// LIMIT: bytes that are read at a time. A longer line is copied in pieces.
 const PIECE: u64 = 1 << 20;
 /// How many bytes at the end of a copy must equal the source. That covers several events, each with a unique id.
 const OVERLAP: u64 = 4 << 10;
+/// LIMIT: copies of one file. A file that forks more often counts as different.
+const FORKS: usize = 10;
+/// LIMIT: how long a pass assumes that the copy of an unchanged file is still there.
+const TRUST: Duration = Duration::from_secs(30);
 /// The type of the event that announces a recording.
 const UPLOAD: &str = "session.upload";
 
-/// What one step has done to the copy of a file.
+/// What the copy of a file needs.
 enum Step {
-    /// It has appended these lines.
-    Appended(Vec<u8>),
-    /// The copy has every whole line.
+    /// It lacks these lines.
+    Append(Vec<u8>),
+    /// It has every whole line.
     Equal,
-    /// The copy is not the beginning of the source's file.
-    Different,
+    /// The file has forked from it.
+    Forked,
 }
 
 /// The log files of both sides.
 pub struct Logs {
     source: Folder,
     sink: Folder,
-    /// For each file whose copy is equal, the tag that the source had then.
-    equal: HashMap<String, String>,
+    /// For each file whose copy is equal: the tag that the source had then, and the number of the fork.
+    equal: HashMap<String, (String, usize)>,
+    /// When `equal` was last emptied.
+    emptied: Instant,
+}
+
+/// Returns the name of a copy of `file`. Teleport ignores a fork, so a search finds no event twice.
+fn copy_name(file: &Object, fork: usize) -> String {
+    if fork == 0 { file.name.clone() } else { format!("{}.fork-{fork}", file.name) }
 }
 
 impl Logs {
     /// Returns the logs in two folders.
     pub fn new(source: Folder, sink: Folder) -> Self {
-        Self { source, sink, equal: HashMap::new() }
+        Self { source, sink, equal: HashMap::new(), emptied: Instant::now() }
+    }
+
+    /// Returns the source's files that can be copied, and counts all of them.
+    async fn files(&self, tally: &mut Tally) -> Result<Vec<Object>> {
+        let mut files: Vec<Object> = self.source.list("", "").try_collect().await?;
+        files.retain(|file| tally.needs_copy(file, None));
+        Ok(files)
+    }
+
+    async fn open(&self, file: &Object) -> Result<Arc<File>> {
+        self.source.blocking("read", &file.name, |_, path| no_link().open(path).map(Arc::new)).await
     }
 
     /// Appends all new whole lines to the copies, and calls `appended` with them.
@@ -56,51 +80,71 @@ impl Logs {
     /// # Errors
     /// If a file cannot be read or written. All other files are copied then.
     pub async fn pass(&mut self, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
-        let files: Vec<Object> = self.source.list("", "").try_collect().await?;
-        let mut first = Ok(());
+        self.sink.blocking("write to", "", |sink, _| sink.require_made()).await?;
+        if self.emptied.elapsed() > TRUST {
+            (self.equal, self.emptied) = (HashMap::new(), Instant::now());
+        }
+        let (files, mut first) = (self.files(tally).await?, Ok(()));
         for file in &files {
-            tally.listed.add(file);
-            first = first.and(self.follow(file, tally, appended).await);
+            if self.equal.get(&file.name).is_none_or(|(tag, _)| *tag != file.tag) {
+                first = first.and(self.follow(file, tally, appended).await);
+            }
+            if self.equal.get(&file.name).is_some_and(|(_, fork)| *fork > 0) {
+                tally.rewritten.add(file);
+            }
         }
         let source = self.source.root.clone();
         first.and(self.sink.blocking("create", LINK, move |sink, _| link(&source, &files, &sink.root)).await)
     }
 
     async fn follow(&mut self, file: &Object, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
-        let mut has_grown = false;
-        while self.equal.get(&file.name) != Some(&file.tag) {
-            let (from, size) = (self.source.root.join(&file.name), file.size);
-            match self.sink.blocking("copy lines to", &file.name, move |_, to| step(&from, size, to)).await? {
-                Step::Appended(lines) => {
+        let (source, mut fork, mut has_grown) = (self.open(file).await?, 0, false);
+        while fork < FORKS {
+            let (source, size) = (Arc::clone(&source), file.size);
+            match self
+                .sink
+                .blocking("append to", &copy_name(file, fork), move |_, to| append(&source, size, to))
+                .await?
+            {
+                Step::Append(lines) => {
                     appended(&lines);
                     has_grown = true;
                 }
-                Step::Equal => drop(self.equal.insert(file.name.clone(), file.tag.clone())),
-                Step::Different => {
-                    tally.different.add(file);
+                Step::Forked => fork += 1,
+                Step::Equal => {
+                    self.equal.insert(file.name.clone(), (file.tag.clone(), fork));
+                    if has_grown {
+                        tally.missing.add(file);
+                    }
                     return Ok(());
                 }
             }
         }
-        if has_grown {
-            tally.missing.add(file);
-        }
+        tally.different.add(file);
         Ok(())
     }
 
-    /// Compares all bytes of all files. A copy may be shorter than a file that has changed in the last `lag` seconds.
+    /// Compares all bytes of all files. Waits up to `lag` for the newest lines of each file.
     ///
     /// # Errors
     /// If a file cannot be read.
-    pub async fn compare(&self, lag: std::time::Duration, tally: &mut Tally) -> Result<()> {
-        let files: Vec<Object> = self.source.list("", "").try_collect().await?;
-        for file in files {
-            tally.listed.add(&file);
-            let (from, size) = (self.source.root.join(&file.name), file.size);
-            match self.sink.blocking("compare", &file.name, move |_, to| compare(&from, size, to, lag)).await? {
-                Step::Appended(_) => tally.missing.add(&file),
-                Step::Different => tally.different.add(&file),
-                Step::Equal => {}
+    pub async fn compare(&self, lag: Duration, tally: &mut Tally) -> Result<()> {
+        for file in self.files(tally).await? {
+            let (source, begun, mut fork) = (self.open(&file).await?, Instant::now(), 0);
+            loop {
+                let (source, size) = (Arc::clone(&source), file.size);
+                match self
+                    .sink
+                    .blocking("read", &copy_name(&file, fork), move |_, to| compare(&source, size, to))
+                    .await?
+                {
+                    Step::Forked => fork += 1,
+                    Step::Append(_) if begun.elapsed() < lag => tokio::time::sleep(lag / 20).await,
+                    Step::Append(_) if fork == 0 => break tally.missing.add(&file),
+                    Step::Append(_) => break tally.different.add(&file),
+                    Step::Equal if fork == 0 => break,
+                    Step::Equal => break tally.rewritten.add(&file),
+                }
             }
         }
         Ok(())
@@ -115,50 +159,41 @@ fn next_lines(source: &File, copied: u64, size: u64) -> io::Result<Step> {
         None if (lines.len() as u64) < PIECE => return Ok(Step::Equal),
         None => {}
     }
-    Ok(Step::Appended(lines))
+    Ok(Step::Append(lines))
 }
 
-/// Appends the next lines of the file `from` to its copy `to`.
-fn step(from: &Path, size: u64, to: &Path) -> io::Result<Step> {
-    let source = no_link().open(from)?;
+/// Returns what `copy` needs. Compares the last `overlap` bytes that both files have.
+fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<Step> {
+    let copied = copy.metadata()?.len();
+    let end = copied.min(source.metadata()?.len());
+    for start in (end.saturating_sub(overlap)..end).step_by(PIECE as usize) {
+        let piece: Range<u64> = start..end.min(start + PIECE);
+        if read_range(source, piece.clone())? != read_range(copy, piece)? {
+            return Ok(Step::Forked);
+        }
+    }
+    next_lines(source, copied, size)
+}
+
+/// Appends the next lines of `source` to its copy `to`.
+fn append(source: &File, size: u64, to: &Path) -> io::Result<Step> {
     to.parent().map_or(Ok(()), make_folder)?;
     let mut copy = no_link().append(true).create(true).mode(0o640).open(to)?;
     // A second process with the same destination would append the same lines.
     copy.try_lock().map_err(|_| io::Error::other("another process writes to this file"))?;
-    let copied = copy.metadata()?.len();
-    let end = copied.saturating_sub(OVERLAP)..copied;
-    if copied > source.metadata()?.len() || read_range(&source, end.clone())? != read_range(&copy, end)? {
-        return Ok(Step::Different);
-    }
-    let step = next_lines(&source, copied, size)?;
-    if let Step::Appended(lines) = &step {
+    let step = next_step(source, size, &copy, OVERLAP)?;
+    if let Step::Append(lines) = &step {
         copy.write_all(lines).and_then(|()| copy.sync_data())?;
     }
     Ok(step)
 }
 
-/// Returns the step that the copy `to` needs to have the first `size` bytes of `from`. Waits up to `lag` for it.
-fn compare(from: &Path, size: u64, to: &Path, lag: std::time::Duration) -> io::Result<Step> {
-    let (source, begun) = (no_link().open(from)?, std::time::Instant::now());
-    let length = || to.symlink_metadata().map_or(0, |copy| copy.len());
-    while matches!(next_lines(&source, length(), size)?, Step::Appended(_)) && begun.elapsed() < lag {
-        std::thread::sleep(lag / 100);
+/// Returns what the copy `to` needs. Compares all its bytes.
+fn compare(source: &File, size: u64, to: &Path) -> io::Result<Step> {
+    match no_link().open(to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => next_lines(source, 0, size),
+        copy => next_step(source, size, &copy?, u64::MAX),
     }
-    let copy = match no_link().open(to) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return next_lines(&source, 0, size),
-        opened => opened?,
-    };
-    let copied = copy.metadata()?.len();
-    if copied > source.metadata()?.len() {
-        return Ok(Step::Different);
-    }
-    for start in (0..copied).step_by(PIECE as usize) {
-        let piece = start..copied.min(start + PIECE);
-        if read_range(&source, piece.clone())? != read_range(&copy, piece)? {
-            return Ok(Step::Different);
-        }
-    }
-    next_lines(&source, copied, size)
 }
 
 /// If the link of the folder `source` leads to one of `files`, makes the link of `sink` lead to its copy.

@@ -55,9 +55,9 @@ pub struct Tally {
     pub missing: Count,
     /// Objects that differ in the destination. They stay as they are.
     pub different: Count,
-    /// Objects that cannot be copied, because they are archived or their names are not portable.
+    /// Objects that cannot be copied, because they are unreadable or their names are not portable.
     pub left_out: Count,
-    /// Objects that have later versions at the source.
+    /// Objects that have later versions at the source, and log files that have forked.
     pub rewritten: Count,
     /// The pass has finished with every object up to this name.
     pub done: String,
@@ -73,7 +73,7 @@ impl Tally {
         match copy {
             Some(copy) if copy.size != object.size => self.different.add(object),
             Some(_) => {}
-            None if object.is_archived || !is_portable(&object.name) => self.left_out.add(object),
+            None if object.is_unreadable || !is_portable(&object.name) => self.left_out.add(object),
             None => return true,
         }
         false

@@ -8,12 +8,29 @@ use percent_encoding::percent_decode_str;
 use crate::error::Result;
 use crate::model::is_loopback;
 use crate::objects::layout::{Layout, is_portable};
-use crate::yaml::{Secret, Section};
+use crate::yaml::{Secret, Section, tree};
 
 /// The `type` of a side that holds objects.
 pub const TYPE: &str = "objects";
 
 const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
+
+/// The options of a URI that driftless obeys, and those that have no meaning for a copy.
+const OPTIONS: [&str; 13] = [
+    "complete_initiators",
+    "credentialsPath",
+    "disablesse",
+    "endpoint",
+    "inprogress_container",
+    "insecure",
+    "path",
+    "projectID",
+    "region",
+    "session_container",
+    "sse_kms_key",
+    "use_fips_endpoint",
+    "use_s3_virtual_style_addressing",
+];
 
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +118,11 @@ impl Settings {
         let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
         let mut settings =
             Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
+        let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
+        let names = options.split(['&', '#']).map(|pair| tree::shown(pair.split('=').next().unwrap_or_default()));
+        for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
+            keys.context.note(keys.line_of("uri"), format!("driftless ignores the option `{name}` in `uri`"));
+        }
         if let Place::S3(s3) = &mut settings.place {
             (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
             s3.keys = match keys.text("access_key")? {
@@ -142,8 +164,12 @@ impl Settings {
         Ok(Self { layout, place, prefix, uri: uri.to_owned() })
     }
 
-    /// Returns whether a listing of this side includes the objects of `other`.
-    pub fn contains(&self, other: &Self) -> bool {
+    /// Returns whether a listing of one side would include the objects of the other.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.contains(other) || other.contains(self)
+    }
+
+    fn contains(&self, other: &Self) -> bool {
         let rest = match (&self.place, &other.place) {
             (Place::Folder(ours), Place::Folder(theirs)) => {
                 theirs.strip_prefix(ours).ok().and_then(|rest| rest.to_str())

@@ -23,8 +23,8 @@ pub struct Object {
     pub version: Option<String>,
     /// Whether the store also has later versions. Teleport writes a recording once, so they may be forged.
     pub has_later_versions: bool,
-    /// Whether the object is in an archive, such as S3 Glacier, from which it cannot be read at once.
-    pub is_archived: bool,
+    /// Whether driftless cannot read the object: it is in an archive such as S3 Glacier, or it is no ordinary file.
+    pub is_unreadable: bool,
 }
 
 /// An upload of one object in parts. It outlives the process that began it.

@@ -47,8 +47,8 @@ fn recordings_go_from_a_folder_through_s3_into_a_folder() {
     symlink("/etc/passwd", first.join("link.tar")).unwrap();
     let there = site("there", &pipeline("recordings", &uri(&first), &s3.uri("copy/records")), &[]);
     let said = there.run("check", &[]).stdout;
-    assert!(said.contains("the source has 4 objects; the copy lacks 4 of them, with 17.1 MiB"), "{said}");
-    assert!(said.contains("`run` creates the bucket") && said.contains("nothing wrong"), "{said}");
+    assert!(said.contains("the source has 5 objects; the copy lacks 4 of them, with 17.1 MiB"), "{said}");
+    assert!(said.contains("`run` creates the bucket") && said.contains("unusable names: link.tar"), "{said}");
     assert_eq!(there.run("verify", &[]).code, Some(4));
     assert_eq!(there.done("clone", &[])["written"], 4);
     assert_eq!(there.done("clone", &[])["written"], 0);
@@ -191,12 +191,14 @@ fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
 fn check_names_what_run_refuses() {
     let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     s3.create("source");
+    symlink(dir.path(), dir.path().join("link")).unwrap();
     let (folder, wrong_key) = (uri(dir.path()), ["AWS_SECRET_ACCESS_KEY=planted-wrong".to_owned()]);
     for (from, to, more, why) in [
         (s3.uri("absent"), folder.clone(), &[][..], "s3://absent: it does not exist"),
         (format!("{folder}/absent"), s3.uri("copy"), &[], "absent: it does not exist"),
         (s3.uri("source"), folder.clone(), &wrong_key, "refuses the credentials"),
         (s3.uri("source").replace("us-east-1", "eu-west-1"), folder.clone(), &[], "in another region"),
+        (folder.clone(), format!("{folder}/link"), &[], "`dst` overlaps `src`"),
         (s3.uri("source"), "file:///etc/passwd/copy".to_owned(), &[], "/etc/passwd/copy"),
     ] {
         let site = site("refused", &pipeline("recordings", &from, &to), more);
@@ -252,7 +254,15 @@ fn log_files_are_followed_line_by_line_and_announce_recordings() {
     assert_eq!(site.done("verify", &["-p", "audit"])["equal"], true);
 
     write(&from.join(first), b"{\"n\":7}\n{\"n\":8}\n{\"n\":9}\n");
-    site.until("a rewritten file is named", PATIENCE, |status| status["reason"].to_string().contains(first));
+    site.wait("the log names the rewritten file", PATIENCE, || site.log().contains(&format!(".fork-N`: {first}")));
     assert_eq!(text(&to.join(first)), "{\"n\":1}\n{\"n\":2}\n");
-    assert_eq!(site.run("verify", &["-p", "audit"]).code, Some(4));
+    assert_eq!(text(&to.join(format!("{first}.fork-1"))), text(&from.join(first)));
+    assert_eq!(site.done("verify", &["-p", "audit"])["equal"], true);
+
+    // An empty folder is what remains of a file system that is no longer mounted.
+    for (side, why) in [(&from, "it is empty, but the copy holds objects"), (&to, "mount it again")] {
+        fs::rename(side, side.with_extension("away")).and_then(|()| fs::create_dir(side)).unwrap();
+        site.until(why, PATIENCE, |status| status["reason"].to_string().contains(why));
+    }
+    assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
 }

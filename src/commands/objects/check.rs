@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 
-use crate::commands::objects::{ObjectRoute, difference, remarks};
+use crate::commands::objects::{ObjectRoute, difference};
 use crate::commands::outcome::Policy;
 use crate::config::ObjectPipeline;
 use crate::error::{Error, Result};
 use crate::model::{Finding, Level};
-use crate::objects::compare::Pairs;
 use crate::objects::layout::Layout;
 use crate::objects::pass::Tally;
-use crate::objects::settings::Place;
+use crate::objects::settings::{Place, Settings};
 use crate::objects::store::Object;
 use crate::objects::transfer::requests;
 
@@ -21,16 +20,27 @@ const COUNTING: Duration = Duration::from_secs(30);
 /// Objects in one page of a bucket's listing.
 const PAGE: u64 = 1_000;
 
-/// Fails if the source does not exist.
-pub(super) async fn source_exists(route: &ObjectRoute) -> Result<()> {
+/// Fails if the source does not exist, or if symbolic links make the two sides overlap.
+pub(super) async fn refuse_sides(route: &ObjectRoute) -> Result<()> {
+    let [source, sink] = [&route.pipeline.src, &route.pipeline.dst].map(resolved);
+    if source.overlaps(&sink) {
+        return Err(Error::config(format!("open {sink}: `dst` overlaps `src`; choose another destination")));
+    }
     let missing = || Error::refused(format!("open {}: it does not exist; check `uri` in `src`", route.pipeline.src));
     route.copier.source.exists().await?.then_some(()).ok_or_else(missing)
+}
+
+/// Returns a side without symbolic links in its path, as far as that path exists.
+fn resolved(side: &Settings) -> Settings {
+    let Place::Folder(path) = &side.place else { return side.clone() };
+    let real = path.ancestors().find_map(|there| Some(there.canonicalize().ok()?.join(path.strip_prefix(there).ok()?)));
+    Settings { place: Place::Folder(real.unwrap_or_else(|| path.clone())), ..side.clone() }
 }
 
 /// Returns all findings of a pipeline, each with its side. Changes nothing.
 pub async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
     let mut all = Vec::from_iter(route.local.may_make().err().map(|error| ("", Finding::of_error(&error))));
-    let source = source_exists(route).await;
+    let source = refuse_sides(route).await;
     all.extend(source.as_ref().err().map(|error| ("src", Finding::of_error(error))));
     let sink = route.copier.sink.findings().await.unwrap_or_else(|error| vec![Finding::of_error(&error)]);
     let is_sound = source.is_ok() && sink.iter().all(|finding| finding.level != Level::Error);
@@ -50,14 +60,14 @@ pub async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
 /// Counts what a copy would move, and reads one byte of the source.
 async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     let (copier, mut tally, mut sent) = (&route.copier, Tally::default(), 0);
-    let sink =
-        if copier.sink.exists().await? { copier.sink.list("", "") } else { Box::pin(futures_util::stream::empty()) };
-    let (mut pairs, mut sample) =
-        (Pairs::new(copier.layout, copier.source.list("", ""), sink).stream(), None::<Object>);
+    let (mut pairs, mut sample) = (route.pairs().await?, None::<Object>);
     let counting = async {
         while let Some((object, copy)) = pairs.try_next().await? {
-            // A log file that is still growing is no difference.
-            let copy = copy.filter(|copy| copier.layout != Layout::AuditLog || copy.size >= object.size);
+            // Log files grow, so their sizes may differ.
+            let copy = match copier.layout {
+                Layout::AuditLog => copy.filter(|copy| copy.size >= object.size).map(|_| object.clone()),
+                _ => copy,
+            };
             if tally.needs_copy(&object, copy.as_ref()) {
                 tally.missing.add(&object);
                 sent += requests(object.size);
@@ -67,6 +77,9 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         Ok::<_, Error>(())
     };
     let is_counted = tokio::time::timeout(COUNTING, counting).await.ok().transpose()?.is_some();
+    if is_counted {
+        route.refuse_emptied(&tally).await?;
+    }
     if let Some(object) = sample.filter(|object| object.size > 0) {
         // A file that changes now has been opened, which is all that this shows.
         copier
@@ -89,8 +102,13 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         let (copy, listing) = (sent * buckets / 2, listed.objects.div_ceil(PAGE).max(1) * buckets);
         what += &format!("; their copy takes about {copy} requests, and each full listing {listing}");
     }
-    let warnings = remarks(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
-    Ok(warnings.chain([Finding::note(what)]).collect())
+    let warnings = route.remarks(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
+    let is_empty = is_counted && listed.objects == 0 && copier.layout != Layout::Raw;
+    let counts = match is_empty {
+        true => Finding::warning("the source has no objects", "unless the cluster is new, check `uri` and `layout`"),
+        false => Finding::note(what),
+    };
+    Ok(warnings.chain([counts]).collect())
 }
 
 /// Returns the IAM policies of the sides that are in S3.

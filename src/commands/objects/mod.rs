@@ -11,12 +11,15 @@ mod schedule;
 
 use std::sync::{Arc, Mutex};
 
+use futures_util::TryStreamExt as _;
+use futures_util::stream::{self, BoxStream};
 use metrics::counter;
 
 use crate::commands::local::Local;
 use crate::config::{Config, ObjectPipeline};
 use crate::engine::status::Shared;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::objects::compare::{Pair, Pairs};
 use crate::objects::folder::Folder;
 use crate::objects::layout::Layout;
 use crate::objects::log::Logs;
@@ -87,7 +90,7 @@ impl ObjectRoute {
     /// Checks that the source exists, and creates the destination. Forgets local state that belongs to other sides.
     /// The caller must own the pipeline.
     async fn meet(&self) -> Result<()> {
-        check::source_exists(self).await?;
+        check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
         if !self.has_met() {
             self.local.forget_complete();
@@ -100,13 +103,48 @@ impl ObjectRoute {
 
     /// Copies everything after `tally.done` that the destination lacks; see [`pass`].
     async fn pass(&self, tally: &mut Tally, progress: &(dyn Fn(&Tally) + Sync)) -> Result<()> {
-        let Some(logs) = &self.logs else { return pass(&self.copier, "", tally, progress).await };
+        let is_full = tally.done.is_empty();
         let appended = |lines: &[u8]| {
             let events = lines.iter().filter(|byte| **byte == b'\n').count();
             count(&self.pipeline.name, &self.status, events as u64, lines.len() as u64);
             log::announced(lines).iter().for_each(|session| (self.announce)(session));
         };
-        logs.lock().await.pass(tally, &appended).await
+        match &self.logs {
+            Some(logs) => logs.lock().await.pass(tally, &appended).await?,
+            None => pass(&self.copier, "", tally, progress).await?,
+        }
+        if is_full { self.refuse_emptied(tally).await } else { Ok(()) }
+    }
+
+    /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes none,
+    /// so the source is probably the wrong place, or no longer mounted.
+    async fn refuse_emptied(&self, tally: &Tally) -> Result<()> {
+        let (sink, source) = (&self.copier.sink, &self.pipeline.src);
+        let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
+        if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
+            let what = "it is empty, but the copy holds objects; check `uri` and `layout`, and whether it is mounted";
+            return Err(Error::refused(format!("list {source}: {what}")));
+        }
+        Ok(())
+    }
+
+    /// Returns a stream of the source's objects with their copies. The destination need not exist.
+    async fn pairs(&self) -> Result<BoxStream<'_, Result<Pair>>> {
+        let Copier { layout, source, sink, .. } = &*self.copier;
+        let copies = if sink.exists().await? { sink.list("", "") } else { Box::pin(stream::empty()) };
+        Ok(Pairs::new(*layout, source.list("", ""), copies).stream())
+    }
+
+    /// Returns what an operator should know about the objects of a pass, in one sentence each.
+    fn remarks(&self, tally: &Tally) -> Vec<String> {
+        let rewritten = match self.logs {
+            Some(_) => "files have forked from their copies, and continue in copies whose names end with `.fork-N`",
+            None => "objects have later versions at the source, which may be forged; only the oldest is copied",
+        };
+        let left_out = "objects are left out, because they are archived, are links, or have unusable names";
+        let all = [(&tally.left_out, left_out), (&tally.rewritten, rewritten)];
+        let named = all.iter().filter(|(count, _)| count.objects > 0);
+        named.map(|(count, what)| format!("{} {what}: {}", count.objects, count.examples())).collect()
     }
 }
 
@@ -117,23 +155,13 @@ fn count(stream: &str, status: &Shared, changes: u64, bytes: u64) {
     counter!(names::BYTES, "stream" => stream.to_owned()).increment(bytes);
 }
 
-/// Returns what an operator should know about the objects of a pass, in one sentence each.
-fn remarks(tally: &Tally) -> Vec<String> {
-    let all = [
-        (&tally.left_out, "objects are left out, because they are archived or have unusable names"),
-        (&tally.rewritten, "objects have later versions at the source, which may be forged; only the oldest is copied"),
-    ];
-    let named = all.iter().filter(|(count, _)| count.objects > 0);
-    named.map(|(count, what)| format!("{} {what}: {}", count.objects, count.examples())).collect()
-}
-
 /// Returns what to do about objects that differ; `None` if there are none.
 fn difference(tally: &Tally) -> Option<String> {
     let (count, examples) = (tally.different.objects, tally.different.examples());
     (count > 0).then(|| {
         format!(
-            "{count} objects differ, and driftless replaces none: {examples}; if the copy is the wrong one, remove it \
-             with all its versions"
+            "{count} objects differ, and driftless replaces none: {examples}; if the destination has the wrong one, \
+             move it away with all its versions, and run `driftless verify --repair`"
         )
     })
 }

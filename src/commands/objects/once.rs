@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 
+use crate::commands::control::{self, Request};
 use crate::commands::objects::run::frontier;
-use crate::commands::objects::{ObjectRoute, check, difference, remarks};
+use crate::commands::objects::{ObjectRoute, check, difference};
 use crate::commands::outcome::{Copied, Verified};
 use crate::commands::promote::{self, Receipt, Source};
 use crate::commands::view::{View, positions};
@@ -14,14 +15,14 @@ use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::flow::live_cluster::time;
 use crate::engine::status::{State, Walk};
 use crate::error::{Error, Result};
-use crate::objects::compare::Pairs;
+use crate::objects::layout::Layout;
 use crate::objects::pass::Tally;
 use crate::objects::store::{Object, find};
 use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
 const LOG_LAG: Duration = Duration::from_secs(5);
-/// LIMIT: how long the source may take to answer `promote`.
+/// LIMIT: how long the source or a running process may take to answer.
 const ANSWER: Duration = Duration::from_secs(5);
 /// LIMIT: how long `promote` copies objects. No auth server needs them to start.
 const LAST_PASS: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route).await?;
-    remarks(&tally).iter().for_each(|remark| tracing::warn!(stream = name, "{remark}"));
+    route.remarks(&tally).iter().for_each(|remark| tracing::warn!(stream = name, "{remark}"));
     if let Some(difference) = difference(&tally) {
         return Err(Error::rejected(format!("copy {name}: {difference}")));
     }
@@ -84,18 +85,20 @@ pub async fn verify(
 ) -> Result<(Verified, Vec<(&'static str, String)>)> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
     let live = status::ask(&route.local).await?.is_some();
-    check::source_exists(route).await?;
+    check::refuse_sides(route).await?;
     if repair && !live {
         repaired = copy_alone(route).await?;
     } else if repair && route.logs.is_none() {
         // Two passes at once do no harm. Only the running pipeline may append to log files.
         route.pass(&mut repaired, &|_| {}).await?;
+        control::ask(&route.local, Request::Repair, ANSWER).await?;
     }
     match &route.logs {
         Some(logs) => logs.lock().await.compare(if live { LOG_LAG } else { Duration::ZERO }, &mut tally).await?,
         None => waiting("the comparison of all objects", compare(route, contents, &mut tally)).await?,
     }
-    let mut unseen = remarks(&tally);
+    route.refuse_emptied(&tally).await?;
+    let mut unseen = route.remarks(&tally);
     unseen.extend(difference(&tally));
     if !contents && route.logs.is_none() {
         unseen.push("only names and sizes were compared; `--contents` reads all bytes of both sides".to_owned());
@@ -119,18 +122,16 @@ pub async fn verify(
 
 async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Result<()> {
     let copier = &*route.copier;
-    let sink =
-        if copier.sink.exists().await? { copier.sink.list("", "") } else { Box::pin(futures_util::stream::empty()) };
     let compared = |(object, copy): (Object, Option<Object>)| async move {
         let is_equal = match &copy {
-            Some(copy) if contents && copy.size == object.size && !copy.is_archived && !object.is_archived => {
+            Some(copy) if contents && copy.size == object.size && !copy.is_unreadable && !object.is_unreadable => {
                 copier.is_equal(&object, copy).await?
             }
             _ => true,
         };
         Ok((object, copy, is_equal))
     };
-    let pairs = Pairs::new(copier.layout, copier.source.list("", ""), sink).stream();
+    let pairs = route.pairs().await?;
     let (mut pairs, mut missing) = (pairs.map_ok(compared).try_buffer_unordered(copier.parallel), Vec::new());
     while let Some((object, copy, is_equal)) = pairs.try_next().await? {
         match tally.needs_copy(&object, copy.as_ref()) {
@@ -176,7 +177,7 @@ pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
     let silent = |_| Err(Error::transient(format!("no answer within {} s", ANSWER.as_secs())));
-    let answer = tokio::time::timeout(ANSWER, check::source_exists(route));
+    let answer = tokio::time::timeout(ANSWER, check::refuse_sides(route));
     let (answer, ownership) =
         tokio::join!(answer, async { if dry_run { None } else { Some(promote::own(&route.local).await) } });
     let (mut tally, mut is_whole) = (Tally::default(), false);
@@ -192,9 +193,16 @@ pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
     let complete = route.local.complete().filter(|_| route.has_met());
     let age = |complete| if is_whole { 0.0 } else { (RealClock::default().wall() - complete) as f64 / 1e6 };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
-    receipt.objects =
-        Some(promote::Objects { uri: route.pipeline.dst.uri.clone(), count: is_whole.then_some(tally.listed.objects) });
-    receipt.warnings.extend(remarks(&tally).into_iter().chain(difference(&tally)));
+    receipt.objects = Some(promote::Objects {
+        uri: route.pipeline.dst.uri.clone(),
+        count: is_whole.then(|| tally.listed.objects - tally.left_out.objects - tally.different.objects),
+    });
+    receipt.warnings.extend(route.remarks(&tally).into_iter().chain(difference(&tally)));
+    if !is_whole && route.copier.layout == Layout::Athena {
+        receipt
+            .warnings
+            .push("files that arrived in the last hour for days before yesterday may be missing".to_owned());
+    }
     if !is_whole && !dry_run {
         receipt.warnings.push(format!("to copy the rest, run `driftless clone -p {name}` when the source answers"));
     }

@@ -15,7 +15,7 @@ use crate::backoff;
 use crate::commands::control::{Handler, Request, Server};
 use crate::commands::objects::announcements::{Announcements, Look};
 use crate::commands::objects::schedule::{Announced, DAY, Listing, Schedule};
-use crate::commands::objects::{ObjectRoute, difference, remarks};
+use crate::commands::objects::{ObjectRoute, difference};
 use crate::commands::run::PROMOTED;
 use crate::commands::view::View;
 use crate::commands::{stopping, work};
@@ -27,6 +27,7 @@ use crate::error::{Error, Fault, Result};
 use crate::model::{Checkpoint, Micros, PartitionId, Position};
 use crate::objects::layout::Layout;
 use crate::objects::pass::{Tally, pass};
+use crate::objects::transfer::Copier;
 use crate::source::Fut;
 use crate::telemetry::names;
 use crate::telemetry::waits::waiting;
@@ -39,8 +40,10 @@ const SAVE_EVERY: Duration = Duration::from_millis(250);
 const FIRST_WAIT: Duration = Duration::from_secs(5);
 /// LIMIT: how long a stopping pipeline still copies announced recordings.
 const DRAIN: Duration = Duration::from_secs(5);
-/// LIMIT: the longest pause after a failed listing. An object that can never be read must not cause many listings.
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+/// LIMIT: the longest pause between two attempts while a side does not answer.
+const DOWN_PAUSE: Duration = Duration::from_secs(5);
+/// LIMIT: how many times to retry a session that has no objects. Its event may be a moment faster than its recording.
+const EMPTY_RETRIES: u32 = 3;
 
 /// The source of a pipeline's announcements.
 pub struct Announcer {
@@ -54,7 +57,7 @@ pub struct Announcer {
 struct Follower<'a> {
     route: &'a ObjectRoute,
     announcer: Option<Announcer>,
-    schedule: Mutex<Schedule>,
+    schedule: &'a Mutex<Schedule>,
 }
 
 fn now() -> Micros {
@@ -78,7 +81,9 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: wa
     route.local.note_end("");
     let (halt, mut halted) = watch::channel(false);
     let (_open, closed) = watch::channel(false);
-    let serving = Server::bind(&route.local)?.serve(Arc::new(Answers { status: route.status.clone(), halt }), closed);
+    let schedule = Arc::new(Mutex::new(Schedule::new(route.copier.layout, route.pipeline.list_every)));
+    let serving = Server::bind(&route.local)?
+        .serve(Arc::new(Answers { status: route.status.clone(), halt, schedule: Arc::clone(&schedule) }), closed);
     let ending = async {
         tokio::select! {
             biased;
@@ -87,7 +92,7 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: wa
         }
     };
     let ended = tokio::select! {
-        ended = Box::pin(follow(route, announcer, ending)) => ended,
+        ended = Box::pin(follow(route, announcer, &schedule, ending)) => ended,
         () = serving => Ok(()),
     };
     route.status.update(|status| status.state = State::Stopped);
@@ -97,6 +102,7 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: wa
 async fn follow(
     route: &ObjectRoute,
     announcer: Option<Announcer>,
+    schedule: &Mutex<Schedule>,
     ending: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let mut ending = std::pin::pin!(ending);
@@ -104,8 +110,8 @@ async fn follow(
         ended = &mut ending => return ended,
         met = meet(route) => met?,
     }
-    let schedule = Schedule::new(route.copier.layout, route.pipeline.list_every, route.local.complete());
-    let follower = Follower { route, announcer, schedule: Mutex::new(schedule) };
+    let follower = Follower { route, announcer, schedule };
+    follower.schedule().complete = route.local.complete();
     let drained = async {
         let ended = ending.await;
         let begun = Instant::now();
@@ -127,7 +133,7 @@ async fn meet(route: &ObjectRoute) -> Result<()> {
         match waiting("the source and the destination to answer", route.meet()).await {
             Err(error) if error.fault().passes() || (route.has_met() && error.fault().may_pass()) => {
                 failures += 1;
-                pause_after(route, &error, failures, Duration::from_secs(5)).await;
+                pause_after(route, &error, failures, DOWN_PAUSE).await;
             }
             met => return met.inspect(|()| route.status.update(|status| status.reason.clear())),
         }
@@ -174,6 +180,7 @@ impl Follower<'_> {
         while self.announcer.is_some() && self.announced().is_none() && begun.elapsed() < FIRST_WAIT {
             tokio::time::sleep(LOOK).await;
         }
+        let mut remarks = Vec::new();
         let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
             let (begun, announced) = (now(), self.announced());
@@ -192,7 +199,7 @@ impl Follower<'_> {
             self.schedule().finish(listing, begun, announced);
             self.route.status.update(|status| status.heads += 1);
             if listing == Listing::Full {
-                self.report_listing(&tally);
+                self.report_listing(&tally, &mut remarks);
             }
         }
     }
@@ -213,10 +220,10 @@ impl Follower<'_> {
         while let Err(error) = route.pass(&mut tally, &progress).await {
             failures += 1;
             // While a side is down, a retry costs one request, and an operator waits for it.
-            let is_down =
-                !matches!(route.copier.source.exists().await, Ok(true)) || route.copier.sink.make().await.is_err();
-            pause_after(route, &error, failures, if is_down { Duration::from_secs(5) } else { LONGEST_PAUSE }).await;
-            failures = if is_down { failures.min(4) } else { failures };
+            let Copier { source, sink, .. } = &*route.copier;
+            let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
+            let patience = Duration::from_micros(self.schedule().patience.unsigned_abs());
+            pause_after(route, &error, failures, if is_up { patience } else { patience.min(DOWN_PAUSE) }).await;
         }
         route.status.update(|status| status.reason.clear());
         if !route.local.cursor().is_empty() {
@@ -225,7 +232,8 @@ impl Follower<'_> {
         tally
     }
 
-    fn report_listing(&self, tally: &Tally) {
+    /// Reports a full listing. `remarks` holds those of the last one, which the log does not repeat.
+    fn report_listing(&self, tally: &Tally, remarks: &mut Vec<String>) {
         let stream = &self.route.pipeline.name;
         counter!(names::LISTINGS, "stream" => stream.clone()).increment(1);
         gauge!(names::REWRITTEN, "stream" => stream.clone()).set(tally.rewritten.objects as f64);
@@ -234,7 +242,8 @@ impl Follower<'_> {
             tracing::info!(stream, objects, copied, "listed both sides and copied the missing objects");
         }
         self.route.status.update(|status| status.left_out = tally.left_out.objects);
-        remarks(tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
+        let known = std::mem::replace(remarks, self.route.remarks(tally));
+        remarks.iter().filter(|remark| !known.contains(remark)).for_each(|remark| tracing::warn!(stream, "{remark}"));
         self.concern(difference(tally));
     }
 
@@ -269,11 +278,12 @@ impl Follower<'_> {
         if copied.is_err() || look.failures > 0 {
             self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
         }
-        remarks(&tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
+        self.route.remarks(&tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
         if let Some(difference) = difference(&tally) {
             self.concern(Some(difference));
         }
-        queue.finish(look, copied.is_ok());
+        let is_early = tally.listed.objects == 0 && look.failures < EMPTY_RETRIES;
+        queue.finish(look, copied.is_ok() && !is_early);
     }
 
     /// Keeps the status, the metrics and the saved time up to date. Never returns.
@@ -316,6 +326,7 @@ impl Follower<'_> {
 struct Answers {
     status: Shared,
     halt: watch::Sender<bool>,
+    schedule: Arc<Mutex<Schedule>>,
 }
 
 impl Handler for Answers {
@@ -324,9 +335,12 @@ impl Handler for Answers {
             match request {
                 Request::Status => Ok(json!(View::from(&self.status.get()))),
                 Request::Stop => Ok(json!(self.halt.send_replace(true))),
-                Request::Repair | Request::Head => {
-                    Err(Error::config("the running pipeline of this name copies objects"))
+                // The client has copied the missing objects itself. A listing brings the status up to date.
+                Request::Repair => {
+                    self.schedule.lock().unwrap_or_else(PoisonError::into_inner).forget_listing();
+                    Ok(json!({}))
                 }
+                Request::Head => Err(Error::config("the running pipeline of this name copies objects")),
             }
         })
     }

@@ -46,7 +46,7 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Returns the schedule of a process that has not listed yet.
-    pub(super) fn new(layout: Layout, list_every: Option<Duration>, complete: Option<Micros>) -> Self {
+    pub(super) fn new(layout: Layout, list_every: Option<Duration>) -> Self {
         let every = list_every.map(|every| Micros::try_from(every.as_micros()).unwrap_or(Micros::MAX));
         let patience = match layout {
             Layout::AuditLog => every.unwrap_or(SECOND),
@@ -54,7 +54,9 @@ impl Schedule {
             Layout::Athena => (30 * SECOND).min(every.unwrap_or(DAY)),
             Layout::Recordings | Layout::Raw => every.unwrap_or(600 * SECOND),
         };
-        Self { layout, full_every: every.unwrap_or(DAY), patience, listed: None, complete }
+        // An event that reaches Athena late goes into the folder of an earlier day.
+        let full_every = every.unwrap_or(if layout == Layout::Athena { DAY / 24 } else { DAY });
+        Self { layout, full_every, patience, listed: None, complete: None }
     }
 
     /// Returns whether no announcement was missed since the last full listing began.
@@ -62,7 +64,7 @@ impl Schedule {
         announced.is_some_and(|announced| self.listed.is_some_and(|(_, losses)| losses == Some(announced.losses)))
     }
 
-    /// Makes a full listing due. Call it while another process gets the announcements.
+    /// Makes a full listing due. Call it after a repair, and while another process gets the announcements.
     pub(super) fn forget_listing(&mut self) {
         self.listed = None;
     }
@@ -105,7 +107,8 @@ mod tests {
 
     #[test]
     fn announcements_replace_all_listings_but_the_daily_one() {
-        let mut schedule = Schedule::new(Layout::Recordings, None, Some(-5));
+        let mut schedule = Schedule::new(Layout::Recordings, None);
+        schedule.complete = Some(-5);
         schedule.follow(announced(0, -1));
         assert_eq!(schedule.complete, Some(-5), "the last process may have lost announcements");
         assert_eq!(schedule.due(0, announced(0, 0)), Some(Listing::Full));
@@ -117,7 +120,7 @@ mod tests {
 
     #[test]
     fn missed_or_stalled_announcements_cause_a_listing() {
-        let mut schedule = Schedule::new(Layout::Recordings, None, None);
+        let mut schedule = Schedule::new(Layout::Recordings, None);
         schedule.finish(Listing::Full, 0, None);
         assert_eq!([schedule.due(1, None), schedule.due(1, announced(0, 1))], [None, Some(Listing::Full)]);
         schedule.finish(Listing::Full, 1, announced(0, 1));
@@ -128,10 +131,10 @@ mod tests {
 
     #[test]
     fn athena_lists_its_newest_days_between_two_full_listings() {
-        let mut schedule = Schedule::new(Layout::Athena, None, None);
+        let mut schedule = Schedule::new(Layout::Athena, None);
         schedule.finish(Listing::Full, 0, None);
         assert_eq!([29 * SECOND, 30 * SECOND].map(|now| schedule.due(now, None)), [None, Some(Listing::Recent)]);
-        schedule.finish(Listing::Recent, DAY - 1, None);
-        assert_eq!(schedule.due(DAY, None), Some(Listing::Full));
+        schedule.finish(Listing::Recent, DAY / 24 - 1, None);
+        assert_eq!(schedule.due(DAY / 24, None), Some(Listing::Full));
     }
 }

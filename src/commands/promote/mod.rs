@@ -111,7 +111,7 @@ pub struct Receipt {
 pub struct Objects {
     /// The URI of the copy.
     pub uri: String,
-    /// Number of objects of the source, if `promote` has found all of them in the copy; null otherwise.
+    /// Number of the source's objects that the copy has, if `promote` has listed all of them; null otherwise.
     pub count: Option<u64>,
 }
 
@@ -208,16 +208,19 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
         receipt.chart_values.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
     }
     let logs = copies(ObjectLayout::AuditLog).map(|dst| {
-        format!("the audit log files are in {dst}; make that folder `log` in `data_dir`, or the one in `audit_events_uri`")
+        format!(
+            "the audit log files are in {dst}; make that folder `log` in `data_dir`, or the one in `audit_events_uri`"
+        )
     });
     receipt.warnings.extend(logs);
     // Athena's URI also names a topic, a queue and a table, which driftless does not know.
     if let Some(athena) = copies(ObjectLayout::Athena).next() {
-        let what = format!(
-            "in `audit_events_uri`, use an Athena topic, queue and table of this region, and `locationS3={athena}`"
-        );
-        receipt.warnings.push(what);
-    } else if !events.is_empty() {
+        receipt.warnings.push(format!(
+            "add Athena to `audit_events_uri`, with `locationS3={athena}`, and with this region's `largeEventsS3`, topic, \
+             queue and table"
+        ));
+    }
+    if !events.is_empty() {
         receipt.storage.insert("audit_events_uri".to_owned(), events.into());
     }
     receipt.storage.extend(recordings.map(|dst| ("audit_sessions_uri".to_owned(), dst.uri.as_str().into())));

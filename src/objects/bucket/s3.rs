@@ -148,9 +148,9 @@ fn oldest(versions: Vec<Version>, open: &mut Option<Object>) -> Vec<Object> {
         let later = open.take_if(|later| later.name == key);
         let has_later_versions = later.is_some_and(|later| later.has_later_versions || later.tag != tag);
         let is_only = is_latest && [UNVERSIONED, ""].contains(&version_id.as_str());
-        let is_archived = ["GLACIER", "DEEP_ARCHIVE"].contains(&storage_class.as_str());
+        let is_unreadable = ["GLACIER", "DEEP_ARCHIVE"].contains(&storage_class.as_str());
         let version = (!is_only).then_some(version_id);
-        objects.extend(open.replace(Object { name: key, size, tag, version, has_later_versions, is_archived }));
+        objects.extend(open.replace(Object { name: key, size, tag, version, has_later_versions, is_unreadable }));
     }
     objects
 }

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -107,6 +108,9 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     west_log.assert_holds(&events(0..10));
     crate::support::s3::assert_same(&east_s3.remote("recordings"), &west_s3.remote("recordings-us-west-2"));
 
-    let back = site.run("reverse", &[]).stdout;
+    let (file, mut reverse) = (site.folder().join("back.yaml"), site.command("reverse", &[]));
+    assert!(reverse.stdout(std::fs::File::create(&file).unwrap()).status().unwrap().success());
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "as private as the original");
+    let back = std::fs::read_to_string(file).unwrap();
     assert!(back.contains("announced_by: \"audit-back\"") && back.contains("name: \"recordings-back\""), "{back}");
 }

@@ -1,9 +1,9 @@
 //! The claims, small in `make test` and at full size in `make prove`.
 
-#[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
-mod cluster;
 #[cfg(all(feature = "dynamodb", feature = "journal", feature = "postgresql"))]
 mod audit;
+#[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+mod cluster;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod damage;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]

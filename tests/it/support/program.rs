@@ -104,7 +104,8 @@ impl Site {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    fn command(&self, verb: &str, options: &[&str]) -> Command {
+    /// Returns a command of the program with this configuration.
+    pub fn command(&self, verb: &str, options: &[&str]) -> Command {
         let mut words = self.within.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_driftless")]);
         let mut command = Command::new(words.next().unwrap());
         command.args(words).args(verb.split(' ')).arg("-c").arg(self.config()).args(options);
