@@ -251,6 +251,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads the key `layout` of a backend that holds no audit events.
+    #[cfg_attr(not(any(feature = "etcd", feature = "sqlite")), allow(dead_code, reason = "only these two call it"))]
     pub(crate) fn layout(&self) -> Result<Layout> {
         let what = "can be `audit` only for dynamodb and postgresql; Teleport stores no audit events in this type";
         let (layout, is_audit) = self.layout_or_audit()?;
