@@ -46,7 +46,7 @@ fn there_and_back(from: Kind, to: Kind) {
     let site = Site::new("audit-back", &old.pipeline(&new));
     assert_checked(&site);
     let _running = site.start("run", &[]);
-    site.wait("the copy begins", PATIENCE, || site.log().contains("consistent"));
+    site.wait("the copy is consistent", PATIENCE, || site.log().contains("consistent"));
     old.emit(&events(40..50));
     let receipt = site.done("promote", &[]);
     assert!(receipt["warnings"].to_string().contains("`driftless verify -p audit_"), "{receipt}");
@@ -63,8 +63,10 @@ fn there_and_back(from: Kind, to: Kind) {
     new.emit(&events(65..70));
     site.until_caught_up(PATIENCE);
     old.assert_holds(&events(0..70));
-    let after = old.dump();
-    assert!(before.iter().all(|row| after.contains(row)), "the way back has rewritten an event");
+    // A DynamoDB stream begins with its last hours, so the way back writes these events again, under the same keys.
+    let kept = |row: &String| if to == Dynamodb { row.split('|').take(4).collect() } else { row.clone() };
+    let after: Vec<String> = old.dump().iter().map(kept).collect();
+    assert!(before.iter().all(|row| after.contains(&kept(row))), "the way back has changed an event");
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert!(running.stop(PATIENCE).success());
     site.run("drop-slot", &[]);
@@ -147,8 +149,8 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
     for from in [Dynamodb, Postgresql] {
         let log = Log::create(from);
         log.emit(&events(0..5));
-        let site = Site::new("audit-announce", &log.pipeline(&Log::absent(Postgresql)));
-        let config = config::load(&site.config()).unwrap();
+        let (folder, yaml) = (tempfile::tempdir().unwrap(), log.pipeline(&Log::absent(Postgresql)));
+        let config = parse(&format!("{yaml}state_dir: {}", folder.path().display())).unwrap();
         let announced = Arc::new(Mutex::new(Vec::new()));
         runtime.block_on(async {
             let (mut route, all) = (Route::open(&config, &config.pipelines[0]).unwrap(), Arc::clone(&announced));
@@ -166,7 +168,6 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
         });
         let announced = announced.lock().unwrap();
         assert!(announced.len() == 2 && announced.contains(&event(8)["sid"]) && announced.contains(&APP.0.into()));
-        site.run("drop-slot", &[]);
     }
 }
 

@@ -4,6 +4,7 @@
 //! that it can find without a connection before it connects to any store.
 
 pub mod facts;
+mod gone;
 
 use std::any::Any;
 use std::fmt;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use self::facts::Facts;
+pub use self::gone::past;
 use crate::convert::Largest;
 use crate::error::{Error, Result};
 use crate::model::{Backend, Finding, Layout, Promotion, StreamId, Table, Unseen};
@@ -477,27 +479,6 @@ impl Endpoint {
     /// Config for a backend that keeps nothing for a stream. Transient while the slot is in use.
     pub fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
         self.special.drop_slot()
-    }
-}
-
-/// Returns an opened source that delivers past states of the configured one. `source` and `store` read them without the
-/// server. `place` is the name in messages. `settings` gives only the backend and the layout.
-pub fn past(settings: &dyn Settings, place: String, source: Arc<dyn Source>, store: Arc<dyn Store>) -> Endpoint {
-    let (backend, layout) = (settings.backend(), settings.layout());
-    let (source, followed) = (Some(source), Some(Arc::clone(&store)));
-    Endpoint { backend, layout, source, sink: None, store: Some(store), followed, place, special: Arc::new(Gone) }
-}
-
-/// Answers [`Special`] requests to a source that [`past`] returned. It has no server, so every answer is empty.
-struct Gone;
-
-impl Special for Gone {
-    fn identity(&self) -> Fut<'_, Option<String>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
-        Box::pin(async { Ok(Vec::new()) })
     }
 }
 

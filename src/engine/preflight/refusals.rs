@@ -5,6 +5,7 @@
 use crate::engine::pipeline::Pipeline;
 use crate::engine::plan::{self, Plan};
 use crate::engine::preflight;
+use crate::engine::preflight::seed::Likeness;
 use crate::error::Result;
 use crate::model::{Checkpoint, Claim, Finding, Level, Scope, StreamRecord};
 
@@ -33,7 +34,9 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Ref
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
     if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
         *resync = noted(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
-        if let (true, None, Ok(Some(likeness))) = (*resync, record, preflight::compare_seed(pipeline).await) {
+        if let (true, None, Ok(Some(likeness))) = (*resync, record, preflight::compare_seed(pipeline).await)
+            && likeness != Likeness::default()
+        {
             found.sink.push(Finding::new(Level::Note, likeness.to_string(), ""));
         }
     }

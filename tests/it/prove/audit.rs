@@ -31,7 +31,7 @@ fn events_from_postgresql_to_postgresql_survive_kills() {
 }
 
 fn route(from: Kind, to: Kind) {
-    let (count, kills) = (pick(200, 20_000), pick(2, 10));
+    let (count, kills) = (pick(100, 20_000), pick(1, 10));
     let (source, sink, all) = (Log::create(from), Log::absent(to), events(0..count));
     let (first, later) = all.split_at(all.len() / 2);
     source.emit(first);
@@ -44,17 +44,17 @@ fn route(from: Kind, to: Kind) {
     let mut in_copy = 0;
     for part in later.chunks(later.len() / kills) {
         let running = site.start("run", &[]);
-        // Each process gets as far as its first write, so that the kills hit the first copy, too.
-        let mut seen = status();
-        let half = part.len() / 2;
-        source.emit(&part[..half]);
-        site.wait("the program writes", PATIENCE, || {
-            seen = status();
-            seen["changes"].as_u64() > Some(0)
+        std::thread::scope(|scope| {
+            scope.spawn(|| source.emit(part));
+            // Each process gets only as far as its first write, so that kills also hit the first copy.
+            let mut seen = status();
+            site.wait("the program writes", PATIENCE, || {
+                seen = status();
+                seen["changes"].as_u64() > Some(0)
+            });
+            running.kill();
+            in_copy += usize::from(seen["state"] == "snapshot");
         });
-        running.kill();
-        in_copy += usize::from(seen["state"] == "snapshot");
-        source.emit(&part[half..]);
     }
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -128,9 +128,9 @@ impl Log {
     /// Names a log whose table or database does not exist.
     pub fn absent(kind: Kind) -> Self {
         match kind {
-            Kind::Dynamodb => Self::Dynamodb(boto::simulated(&json!({}))),
+            Kind::Dynamodb => Self::Dynamodb(simulated()),
             Kind::Postgresql => {
-                Self::Postgresql(PgDb { server: pg::primary(), name: boto::name("audit_copy").replace('.', "_") })
+                Self::Postgresql(PgDb { server: pg::secondary(), name: boto::name("audit_copy").replace('.', "_") })
             }
         }
     }
@@ -142,7 +142,7 @@ impl Log {
             database.run(SCHEMA);
             return Self::Postgresql(database);
         }
-        let server = boto::simulated(&json!({}));
+        let server = simulated();
         let key = |hash, range| json!([{"AttributeName": hash, "KeyType": "HASH"}, {"AttributeName": range, "KeyType": "RANGE"}]);
         let types = [("SessionID", "S"), ("EventIndex", "N"), ("CreatedAtDate", "S"), ("CreatedAt", "N")];
         let table = json!({
@@ -330,6 +330,11 @@ impl Log {
             assert_eq!(expires - created, days * DAY);
         }
     }
+}
+
+/// Starts a simulator that does not throttle the readers of a stream.
+fn simulated() -> &'static Dynamo {
+    boto::simulated(&json!({"get_records_per_second": 0}))
 }
 
 fn session_id(sid: &str) -> &str {
