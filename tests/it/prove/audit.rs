@@ -42,15 +42,15 @@ fn route(from: Kind, to: Kind) {
         serde_json::from_str::<serde_json::Value>(&finished.stdout).unwrap_or_default()["pipelines"][0].take()
     };
     let mut in_copy = 0;
-    for part in later.chunks(later.len() / kills) {
+    for (round, part) in later.chunks(later.len() / kills).enumerate() {
         let running = site.start("run", &[]);
         std::thread::scope(|scope| {
             scope.spawn(|| source.emit(part));
-            // Each process gets only as far as its first write, so that kills also hit the first copy.
+            // In the first rounds, kill the program at its first write. Later, let it finish the first copy.
             let mut seen = status();
             site.wait("the program writes", PATIENCE, || {
                 seen = status();
-                seen["changes"].as_u64() > Some(0)
+                seen["changes"].as_u64() > Some(0) && (round < kills / 2 || seen["state"] != "snapshot")
             });
             running.kill();
             in_copy += usize::from(seen["state"] == "snapshot");
