@@ -47,7 +47,8 @@ fn recordings_survive_crashes_in_little_memory() {
     };
     let mut memory = 0;
     if scale::full() {
-        let copy = ["copy", "--transfers", "16", "--checkers", "16", &source.remote("source")];
+        // The same concurrency and the same parts as ours. On ext4, the server cannot record a thousand smaller parts.
+        let copy = ["copy", "--transfers", "16", "--checkers", "16", "--s3-chunk-size", "8M", &source.remote("source")];
         let theirs = timed(&mut |sink| drop(rclone(&[&copy[..], &[&sink.remote("copy")]].concat())));
         let ours = timed(&mut |sink| {
             let site = site("rate", &yaml(sink), &[]);
