@@ -136,7 +136,8 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
 /// The key that Microsoft has published for the account of its emulator.
 const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
-/// No emulator at hand has the XML API of GCS. That API is S3's without a signature, so a public bucket stands in for it.
+/// No emulator at hand has the XML API of GCS. It reads like S3 without a signature, so a public bucket stands in for
+/// GCS as a source. This test does not write to GCS.
 #[test]
 fn other_clouds_pass_recordings_on_at_full_size() {
     let (s3, port) = (S3::start(), port::free());
@@ -156,13 +157,9 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     // Azure lists 5 000 names in one page.
     fill(&s3.folder("first"), 5_100, 20);
     s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
-    let stores = [
-        s3.uri("first"),
-        format!("azblob-http://{account}"),
-        format!("gs://google?path=records&endpoint={}", s3.url()),
-        s3.uri("last"),
-    ];
-    for pair in stores.windows(2) {
+    let (azure, google) =
+        (format!("azblob-http://{account}"), format!("gs://google?path=records&endpoint={}", s3.url()));
+    for pair in [[s3.uri("first"), azure.clone()], [azure, s3.uri("google/records")], [google, s3.uri("last")]] {
         let site = site(
             "clouds",
             &pipeline("recordings", &pair[0], &pair[1]),
@@ -174,9 +171,5 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
     assert_same(&s3.remote("first"), &s3.remote("last"));
     server.kill().and_then(|()| server.wait()).unwrap();
-    figure(
-        "9.6",
-        "other-clouds",
-        "5 102 objects from S3 through Azurite and the client of GCS into S3: equal by rclone",
-    );
+    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite, read by the client of GCS: equal by rclone");
 }
