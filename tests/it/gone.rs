@@ -84,7 +84,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     let lock = Locked::by_another_process(&sink.file(), "begin immediate");
     write();
     site.wait("the journal has all changes", PATIENCE, || {
-        site.run("journal show", &["--json"]).stdout.lines().filter(|line| line.contains("\"op\"")).count() >= *late
+        site.run("journal show", &["--json"]).stdout.lines().filter(|line| line.contains("/late/")).count() >= *late
     });
     way.set(weather);
     if restarted {
