@@ -12,9 +12,6 @@ use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 use crate::store::{Range, Stamp, Store};
 
-/// The type of the event that Teleport writes after it has uploaded a recording.
-const UPLOAD: &str = "session.upload";
-
 /// A function that takes the session id of an uploaded recording. It must not block.
 pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
 
@@ -57,7 +54,9 @@ impl Edge {
             return;
         }
         let puts = batch.rows().filter(|row| row.op == Op::Put && self.is_events(row.table));
-        for event in puts.filter(|row| self.events.has_kind(*row, UPLOAD)).filter_map(|row| self.events.decode(row)) {
+        for event in
+            puts.filter(|row| self.events.has_kind(*row, Event::UPLOAD)).filter_map(|row| self.events.decode(row))
+        {
             if let Some(sid) = Event::sid(&event.fields) {
                 listeners.iter().for_each(|announce| announce(sid));
             }

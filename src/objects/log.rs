@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use futures_util::TryStreamExt as _;
 
 use crate::error::Result;
+use crate::model::Event;
 use crate::objects::folder::{Folder, make_folder, no_link, read_range};
 use crate::objects::layout::{LINK, UNFINISHED};
 use crate::objects::pass::Tally;
@@ -30,8 +31,6 @@ const OVERLAP: u64 = 4 << 10;
 const FORKS: usize = 10;
 /// LIMIT: how long a pass assumes that the copy of an unchanged file is still there.
 const TRUST: Duration = Duration::from_secs(30);
-/// The type of the event that announces a recording.
-const UPLOAD: &str = "session.upload";
 
 /// What the copy of a file needs.
 enum Step {
@@ -214,9 +213,9 @@ fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
 pub fn announced(lines: &[u8]) -> Vec<String> {
     let session = |line: &str| {
         let event: serde_json::Value = serde_json::from_str(line).ok()?;
-        event["sid"].as_str().filter(|_| event["event"] == UPLOAD).map(str::to_owned)
+        event["sid"].as_str().filter(|_| event["event"] == Event::UPLOAD).map(str::to_owned)
     };
-    String::from_utf8_lossy(lines).lines().filter(|line| line.contains(UPLOAD)).filter_map(session).collect()
+    String::from_utf8_lossy(lines).lines().filter(|line| line.contains(Event::UPLOAD)).filter_map(session).collect()
 }
 
 #[cfg(test)]

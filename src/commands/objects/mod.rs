@@ -17,7 +17,7 @@ use metrics::counter;
 
 use crate::commands::local::Local;
 use crate::config::{Config, ObjectPipeline};
-use crate::engine::status::Shared;
+use crate::engine::status::{Shared, Walk};
 use crate::error::{Error, Result};
 use crate::objects::compare::{Pair, Pairs};
 use crate::objects::folder::Folder;
@@ -109,9 +109,14 @@ impl ObjectRoute {
             count(&self.pipeline.name, &self.status, events as u64, lines.len() as u64);
             log::announced(lines).iter().for_each(|session| (self.announce)(session));
         };
+        let progress = |tally: &Tally| {
+            let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
+            self.status.update(|status| status.walk = walk);
+            progress(tally);
+        };
         match &self.logs {
             Some(logs) => logs.lock().await.pass(tally, &appended).await?,
-            None => pass(&self.copier, "", tally, progress).await?,
+            None => pass(&self.copier, "", tally, &progress).await?,
         }
         if is_full { self.refuse_emptied(tally).await } else { Ok(()) }
     }

@@ -13,7 +13,7 @@ use crate::commands::view::{View, positions};
 use crate::commands::{owner, status};
 use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::flow::live_cluster::time;
-use crate::engine::status::{State, Walk};
+use crate::engine::status::State;
 use crate::error::{Error, Result};
 use crate::objects::layout::Layout;
 use crate::objects::pass::Tally;
@@ -32,11 +32,7 @@ async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
     let begun = RealClock::default().wall();
     waiting("the source and the destination to answer", route.meet()).await?;
     route.status.update(|status| status.state = State::Snapshot);
-    let progress = |tally: &Tally| {
-        let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
-        route.status.update(|status| status.walk = walk);
-    };
-    route.pass(tally, &progress).await?;
+    route.pass(tally, &|_| {}).await?;
     route.local.note_complete(begun);
     route.local.note_cursor("");
     Ok(())

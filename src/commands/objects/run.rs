@@ -22,7 +22,7 @@ use crate::commands::{stopping, work};
 use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::flow::live_cluster::time;
 use crate::engine::report::{self, Gauges};
-use crate::engine::status::{Shared, State, Walk};
+use crate::engine::status::{Shared, State};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Checkpoint, Micros, PartitionId, Position};
 use crate::objects::layout::Layout;
@@ -208,8 +208,6 @@ impl Follower<'_> {
     async fn list_after(&self, after: String, listing: Listing) -> Tally {
         let (route, saved) = (self.route, Mutex::new(Instant::now()));
         let progress = |tally: &Tally| {
-            let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
-            route.status.update(|status| status.walk = walk);
             let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
             if listing == Listing::Full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
