@@ -109,8 +109,13 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
         let before = std::mem::replace(&mut seen, state());
         before["consistent"] == true && before["heads"] == seen["heads"] && before["frontier"] != seen["frontier"]
     });
-    // Only a listing could find these.
-    (0..others).for_each(|n| drop(File::create(source.folder("source").join(format!("{}.tar", session(n)))).unwrap()));
+    // S3 has an index of all names. This server reads and sorts a whole folder to list one prefix, which takes seconds
+    // with a million names. So the others get a folder of their own in the bucket.
+    let older = source.folder("source").join("older");
+    std::fs::create_dir(&older).unwrap();
+    (0..others).for_each(|n| drop(File::create(older.join(format!("{}.tar", session(n)))).unwrap()));
+    // Only a listing could find this one.
+    source.put("source", &format!("{}.tar", session(0)), b"not announced");
     let mut delays = Vec::new();
     for n in 0..announced {
         let mut upload = event(5 * n + 3);
@@ -136,8 +141,16 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
 /// The key that Microsoft has published for the account of its emulator.
 const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
-/// No emulator at hand has the XML API of GCS. It reads like S3 without a signature, so a public bucket stands in for
-/// GCS as a source. This test does not write to GCS.
+/// Renames the empty header with which the client of GCS sends no token, because the S3 server would refuse it.
+fn without_token(request: &mut [u8]) {
+    const HEADER: &[u8] = b"\r\nauthorization: Bearer";
+    if let Some(at) = request.windows(HEADER.len()).take(4096).position(|bytes| bytes == HEADER) {
+        request[at + 2] = b'x';
+    }
+}
+
+/// No emulator at hand has the XML API of GCS. It works like S3 without a signature, so a public bucket stands in for
+/// GCS. That bucket ignores the conditions of GCS.
 #[test]
 fn other_clouds_pass_recordings_on_at_full_size() {
     let (s3, port) = (S3::start(), port::free());
@@ -157,9 +170,11 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     // Azure lists 5 000 names in one page.
     fill(&s3.folder("first"), 5_100, 20);
     s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
-    let (azure, google) =
-        (format!("azblob-http://{account}"), format!("gs://google?path=records&endpoint={}", s3.url()));
-    for pair in [[s3.uri("first"), azure.clone()], [azure, s3.uri("google/records")], [google, s3.uri("last")]] {
+    let (azure, google) = (
+        format!("azblob-http://{account}"),
+        format!("gs://google?path=records&endpoint=http://127.0.0.1:{}", port::relay(s3.port, without_token)),
+    );
+    for pair in [[s3.uri("first"), azure.clone()], [azure, google.clone()], [google, s3.uri("last")]] {
         let site = site(
             "clouds",
             &pipeline("recordings", &pair[0], &pair[1]),
@@ -171,5 +186,5 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
     assert_same(&s3.remote("first"), &s3.remote("last"));
     server.kill().and_then(|()| server.wait()).unwrap();
-    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite, read by the client of GCS: equal by rclone");
+    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite and the client of GCS: equal by rclone");
 }

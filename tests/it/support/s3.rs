@@ -17,7 +17,7 @@ const SECRET: &str = "planted-aws-secret";
 pub struct S3 {
     child: Child,
     folder: tempfile::TempDir,
-    port: u16,
+    pub port: u16,
     region: &'static str,
     boto: Boto,
 }
