@@ -12,10 +12,11 @@ COPY simulator simulator
 COPY src src
 RUN cargo build --release --locked --bin driftless
 
-# The same Debian release as above, because driftless needs its glibc and libgcc. This image also has CA certificates.
+# The same Debian release as above, because driftless needs its glibc, libgcc and OpenSSL. It also has CA certificates.
 FROM gcr.io/distroless/cc-debian12
 # The Helm chart keeps a container open for commands such as `driftless promote`. It runs `sleep`.
 COPY --from=build /usr/bin/sleep /usr/bin/
+COPY --from=build /usr/lib/*-linux-gnu/libz.so.1 /usr/lib/
 COPY --from=build /driftless/target/release/driftless /usr/local/bin/
 USER 65534:65534
 ENTRYPOINT ["driftless"]

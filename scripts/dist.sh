@@ -59,7 +59,7 @@ Maintainer: The driftless authors <driftless@localhost>
 Section: database
 Priority: optional
 Installed-Size: $(du -sk "$root" | cut -f 1)
-Depends: adduser, ca-certificates, libc6 (>= ${glibc#GLIBC_}), libgcc-s1
+Depends: adduser, ca-certificates, libc6 (>= ${glibc#GLIBC_}), libgcc-s1, libssl3, zlib1g
 Description: continuous replica of a Teleport cluster's backend
  driftless keeps a second copy of a Teleport cluster's backend, or of any
  DynamoDB table, etcd keys or PostgreSQL tables, in another region or another

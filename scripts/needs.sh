@@ -27,6 +27,10 @@ for part in "$@"; do
       need cmake cmake
       need perl perl
       need pkg-config pkg-config
+      # librdkafka uses the system's TLS and zlib. It builds its login with OAUTHBEARER only if it finds libcurl.
+      pkg-config --exists libcurl 2>/dev/null || missing+=(libcurl4-openssl-dev)
+      [ -e /usr/include/openssl/ssl.h ] || missing+=(libssl-dev)
+      [ -e /usr/include/zlib.h ] || missing+=(zlib1g-dev)
       # The build generates the code for etcd's messages from its .proto files.
       need protoc protobuf-compiler
       [ -e /usr/include/google/protobuf/descriptor.proto ] || [ -n "${PROTOC_INCLUDE:-}" ] || missing+=(libprotobuf-dev)
@@ -41,14 +45,14 @@ for part in "$@"; do
       need etcd etcd-server
       need etcdctl etcd-client
       need openssl openssl
-      # An independent client of DynamoDB, and what Amazon's emulator needs.
+      # An independent client of DynamoDB.
       if ! python3 -c 'import boto3' 2>/dev/null && ! /usr/bin/python3 -c 'import boto3' 2>/dev/null; then
         missing+=(python3 python3-boto3)
       fi
-      if [ "${DYNAMODB_LOCAL:-}" != off ]; then
-        need java default-jre-headless
-        need mvn maven
-      fi
+      # Kafka and Amazon's emulator of DynamoDB are Java programs. kcat is an independent client of Kafka.
+      need java default-jre-headless
+      need mvn maven
+      need kcat kcat
       # An independent client of buckets.
       need rclone rclone
       # scripts/go_server.sh builds a newer etcd and an S3 server with it.
@@ -100,7 +104,9 @@ if [[ " $* " == *" servers "* ]]; then
   cd "$(dirname "$0")/.."
   scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
-  scripts/dynamodb.sh
+  scripts/jars.sh kafka kafka
+  # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
+  [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi
 
 if [[ " $* " == *" azure "* ]]; then

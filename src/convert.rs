@@ -4,6 +4,8 @@
 //! The *body* of a row is everything but its key, in the backend's own encoding. A *put* has the whole body. A *patch*
 //! lacks some parts that did not change, its *holes*.
 
+pub mod columns;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -13,6 +13,8 @@ pub mod dynamodb;
 pub mod endpoint;
 #[cfg(feature = "etcd")]
 pub mod etcd;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 pub mod memory;
 #[cfg(feature = "postgresql")]
 pub mod postgres;
@@ -40,11 +42,13 @@ pub(crate) const ALL: &[Registration] = &[
     etcd::REGISTRATION,
     #[cfg(feature = "dynamodb")]
     dynamodb::REGISTRATION,
+    #[cfg(feature = "kafka")]
+    kafka::REGISTRATION,
 ];
 
 /// Whether this build has every backend.
 pub(crate) const IS_WHOLE: bool =
-    cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb"));
+    cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb", feature = "kafka"));
 
 /// Creates a converter for `layout: raw`. The argument is the size of the largest item that the destination takes.
 pub(crate) type RawConverter = fn(&Largest) -> Arc<dyn Converter>;

@@ -31,7 +31,7 @@ use clap::Parser as _;
 use crate::commands;
 use crate::config::{self, Config};
 use crate::error::{Error, Result};
-use crate::model::Level;
+use crate::model::{Level, Slice};
 use crate::telemetry::{self, Format};
 use args::{Cli, Command, LogFormat, Output, Overwrite, Target};
 pub use exit::Exit;
@@ -82,13 +82,17 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
         Command::Check(options) => check(&load(&options.target)?, options.print_iam, printer).await,
-        Command::Promote(options) => failover::promote(load(&options.target)?, options, printer).await,
+        Command::Promote(options) => failover::promote(without_topics(load(&options.target)?)?, options, printer).await,
         #[cfg(feature = "sqlite")]
-        Command::Drill(options) => failover::drill(&with_rows(load(&options.target)?)?, options, printer).await,
+        Command::Drill(options) => {
+            failover::drill(&with_rows(without_topics(load(&options.target)?)?)?, options, printer).await
+        }
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config("drill: this build of driftless lacks the feature `sqlite`")),
-        Command::Gate(options) => failover::gate(&with_rows(load(&options.target)?)?, options, printer).await,
-        Command::Reverse(target) => failover::reverse(target, &load(target)?, printer).await,
+        Command::Gate(options) => {
+            failover::gate(&with_rows(without_topics(load(&options.target)?)?)?, options, printer).await
+        }
+        Command::Reverse(target) => failover::reverse(target, &without_topics(load(target)?)?, printer).await,
         Command::Forget(target) => failover::forget(&load(target)?, printer).await,
         Command::DropSlot(target) => {
             let dropped =
@@ -191,6 +195,18 @@ fn with_rows(config: Config) -> Result<Config> {
     Ok(config)
 }
 
+/// Fails if one of the chosen pipelines writes or reads a topic. For the commands of a failover.
+fn without_topics(config: Config) -> Result<Config> {
+    match config.pipelines.iter().find(|pipeline| pipeline.src.is_log() || pipeline.dst.is_log()) {
+        None => Ok(config),
+        Some(pipeline) => Err(Error::config(format!(
+            "fail over pipeline {}: this command does not work through a topic; choose other pipelines with `-p`, or \
+             follow the steps in docs/kafka.md",
+            Slice::pipeline(&pipeline.name)
+        ))),
+    }
+}
+
 /// Reads the configuration, and keeps only the pipelines that the user has chosen.
 fn load(target: &Target) -> Result<Config> {
     let mut config = config::load(&target.config)?;
@@ -199,12 +215,14 @@ fn load(target: &Target) -> Result<Config> {
     }
     for name in &target.pipelines {
         let known = config.names();
-        if !known.contains(&name.as_str()) {
+        if !known.iter().any(|known| Slice::pipeline(known) == name) {
+            let mut known: Vec<_> = known.into_iter().map(Slice::pipeline).collect();
+            known.dedup();
             return Err(Error::config(format!("find pipeline {name:?}: the file has only {}", known.join(", "))));
         }
     }
     if !target.pipelines.is_empty() {
-        config.pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
+        config.pipelines.retain(|pipeline| target.pipelines.iter().any(|name| name == Slice::pipeline(&pipeline.name)));
         config.object_pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
     }
     Ok(config)

@@ -5,6 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use crate::backends::endpoint::{Endpoint, Side};
 use crate::commands::fits::cost;
 use crate::commands::objects::{self, ObjectRoute};
@@ -17,7 +19,7 @@ use crate::engine::clock::RealClock;
 use crate::engine::preflight::{self, refusals};
 use crate::engine::status::Shared;
 use crate::error::{Error, Fault, Result};
-use crate::model::{Finding, Layout, Level, Owner, StreamRecord};
+use crate::model::{Finding, Layout, Level, Owner, Slice, StreamRecord};
 use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long to watch whether an owner changes its record. A live owner does so at least every two and a half
@@ -27,17 +29,8 @@ const REFRESH: Duration = Duration::from_millis(3_000);
 /// Returns all findings, for every pipeline of the configuration.
 pub async fn check(config: &Config) -> Vec<CheckResult> {
     let mut all = Vec::new();
-    for pipeline in &config.pipelines {
-        let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
-        match Route::open(config, pipeline) {
-            Ok(route) => {
-                let what = format!("`src` and `dst` of {} to answer", pipeline.name);
-                waiting(what, findings.of_route(config, route, pipeline)).await;
-            }
-            Err(error) => findings.of_broken(&error, config, pipeline),
-        }
-        findings.add_all("journal", shared::findings(config, pipeline));
-        all.extend(findings.list);
+    for siblings in config.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)) {
+        all.extend(merged(join_all(siblings.iter().map(|pipeline| of_pipeline(config, pipeline))).await));
     }
     for pipeline in &config.object_pipelines {
         let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
@@ -53,13 +46,41 @@ pub async fn check(config: &Config) -> Vec<CheckResult> {
     all
 }
 
+async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    match Route::open(config, pipeline) {
+        Ok(route) => {
+            let what = format!("`src` and `dst` of {} to answer", pipeline.name);
+            waiting(what, findings.of_route(config, route, pipeline)).await;
+        }
+        Err(error) => findings.of_broken(&error, config, pipeline),
+    }
+    findings.add_all("journal", shared::findings(config, pipeline));
+    findings.list
+}
+
+/// Joins the findings of siblings. A finding that several of them have is shown once, under the name of their pipeline.
+fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
+    let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
+    let mut all: Vec<CheckResult> = Vec::new();
+    for finding in siblings.into_iter().flatten() {
+        let what = general(&finding);
+        match all.iter_mut().find(|known| known.name != finding.name && general(known) == what) {
+            Some(known) => (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what),
+            None => all.push(finding),
+        }
+    }
+    all
+}
+
 /// Returns the minimal IAM policy of each side that has one.
 ///
 /// # Errors
 /// Config, if a pipeline cannot be opened.
 pub fn policies(config: &Config) -> Result<Vec<Policy>> {
     let mut all = Vec::new();
-    for pipeline in &config.pipelines {
+    // Siblings need the same policies.
+    for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {
         let route = Route::open(config, pipeline)?;
         let servers = (route.sink.layout == Layout::Teleport).then(|| route.sink.server_policy()).flatten();
         let policies = [("src", route.source.policy()), ("dst", route.sink.policy()), ("auth_servers", servers)];
@@ -274,7 +295,10 @@ impl Findings {
                         the next `run` resyncs the copy";
             self.add("dst", Level::Warning, what, "");
         }
-        if let Some(owner) = self.alive(route, record).await {
+        // Several processes share the partitions of a topic.
+        if route.source.log().is_none()
+            && let Some(owner) = self.alive(route, record).await
+        {
             let what = format!("another process runs the pipeline ({})", owner.0);
             self.add("dst", Level::Warning, what, "`run` would stand by; `run --takeover` takes over at once");
         }

@@ -12,6 +12,7 @@ pub mod drill;
 pub mod drop_slot;
 pub mod fits;
 pub mod forget;
+mod group;
 pub mod init;
 #[cfg(feature = "journal")]
 pub mod journal;

@@ -19,7 +19,7 @@ use crate::engine::flow::live_cluster::{AskPromotions, Guard};
 use crate::error::{Error, Fault, Result};
 use crate::filter::Edge;
 use crate::filter::rules::Profile;
-use crate::model::{Layout, Scope, StreamId, Unseen};
+use crate::model::{Layout, Scope, Slice, StreamId, Unseen};
 use crate::source::Source;
 use crate::store::Store;
 
@@ -32,9 +32,10 @@ pub struct Route {
     /// The destination of the changes.
     pub sink: Endpoint,
     /// The store of the source, opened like a destination, to read whether `promote` once made it the live store.
-    /// `None` if the source is a past state from a journal.
+    /// `None` if the source is a past state from a journal, or if a side is a topic.
     pub source_as_sink: Option<Endpoint>,
-    /// The source's rows without the stream's filter. `None` if the source is a past state from a journal.
+    /// The source's rows without the stream's filter; of a topic, only the heartbeats of all partitions. `None` if the
+    /// source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
     /// The destination's rows without the stream's filter, which hides some of them.
     pub whole_sink: Option<Arc<dyn Store>>,
@@ -50,6 +51,8 @@ pub struct Route {
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
+    /// The keys that the stream brings, if its siblings bring the others.
+    slice: Option<Slice>,
     /// The wrapper of the source, if the pipeline copies audit events.
     audit: Option<Arc<audit::source::Edge>>,
 }
@@ -76,8 +79,11 @@ impl Route {
         let mut source = open(config, pipeline, Side::Source).map_err(|error| named(error, config, pipeline))?;
         let followed = source.source.take().zip(source.followed.clone());
         source.source = followed.map(through).transpose()?;
-        let whole_source = source.store.clone();
-        let source_as_sink = Some(open_as_sink(config, pipeline).map_err(|error| named(error, config, pipeline))?);
+        let whole_source = source.log().map(|log| log.heartbeats()).or_else(|| source.store.clone());
+        // No `promote` ever marks a topic, or a source whose copy is one.
+        let has_log = pipeline.src.is_log() || pipeline.dst.is_log();
+        let source_as_sink = (!has_log).then(|| open_as_sink(config, pipeline)).transpose();
+        let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
         let mut route = Self { whole_source, source_as_sink, ..route };
@@ -111,13 +117,22 @@ impl Route {
         conversion: Option<Arc<Conversion>>,
     ) -> Result<Self> {
         let mut sink = open(config, pipeline, Side::Sink).map_err(|error| named(error, config, pipeline))?;
-        let whole_sink = sink.store.clone();
+        // No cluster can run on a topic.
+        let whole_sink = sink.store.clone().filter(|_| !pipeline.dst.is_log());
+        let slice = pipeline.src.slice();
+        slice.into_iter().for_each(|slice| sink.slice(slice, source.store.clone()));
+        // A topic holds raw bodies as the other side's backend writes them.
+        let (from, to) = match source.layout {
+            Layout::Raw if pipeline.src.is_log() => (sink.backend, sink.backend),
+            Layout::Raw if pipeline.dst.is_log() => (source.backend, source.backend),
+            _ => (source.backend, sink.backend),
+        };
         filter(pipeline, &mut source, &mut sink).map_err(|error| named(error, config, pipeline))?;
         Ok(Self {
             stream: StreamId::new(pipeline.name.as_str()),
             converter: match conversion {
                 Some(conversion) => conversion,
-                None => converter(source.backend, sink.backend, source.layout, &sink.largest())?,
+                None => converter(from, to, source.layout, &sink.largest())?,
             },
             scope: scope(pipeline),
             keeps_lanes: pipeline.lanes == Lanes::Auto,
@@ -129,6 +144,7 @@ impl Route {
             whole_sink,
             overwrites: config.overwrite_live_cluster,
             refreshes: pipeline.rules.profile == Some(Profile::TestCluster),
+            slice,
             audit: None,
         })
     }
@@ -169,7 +185,8 @@ impl Route {
         let source = self.source_as_sink.as_ref().map(Endpoint::ask_promotion);
         let promotions = AskPromotions { sink: self.sink.ask_promotion(), source };
         let (stream, converter) = (self.stream.clone(), Arc::clone(&self.converter));
-        let guard = Guard::new(stream, converter, promotions, self.whole_source.clone(), sink, clock);
+        let guard =
+            Guard::new(stream, converter, promotions, self.whole_source.clone(), sink, clock).within(self.slice);
         Some(if self.refreshes { guard.without_heartbeats() } else { guard })
     }
 }
@@ -336,7 +353,9 @@ fn wanted<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> Wanted<
 
 /// Adds the pipeline's name to an error if there are several pipelines.
 fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
-    if config.pipelines.len() > 1 { error.during(format!("pipeline {}", pipeline.name)) } else { error }
+    let name = Slice::pipeline(&pipeline.name);
+    let is_alone = config.pipelines.iter().all(|other| Slice::pipeline(&other.name) == name);
+    if is_alone { error } else { error.during(format!("pipeline {name}")) }
 }
 
 /// Returns the scope of a stream. Destinations compare its strings with those that earlier releases stored, so their
@@ -355,7 +374,8 @@ fn scope(pipeline: &Pipeline) -> Scope {
         Lanes::Auto => 1,
     };
     let (place, rules) = (dst.written_place(src), pipeline.rules.layout());
-    let layout = format!("{} {} {}{place}{rules}", src.layout(), src.backend(), dst.backend());
+    let slice = src.slice().map(|slice| format!(", {slice}")).unwrap_or_default();
+    let layout = format!("{} {} {}{place}{rules}{slice}", src.layout(), src.backend(), dst.backend());
     Scope { layout, extent: extent.join("\n"), lanes }
 }
 

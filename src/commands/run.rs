@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::commands::control::{Handler, Request, Server};
-use crate::commands::local::Local;
+use crate::commands::group::Member;
 use crate::commands::objects::announcements::Announcements;
 use crate::commands::objects::run::Announcer;
 use crate::commands::objects::{self, ObjectRoute};
@@ -25,6 +25,7 @@ use crate::commands::view::View;
 use crate::commands::work;
 use crate::commands::{opposite, pair, stopping};
 use crate::config::Config;
+use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::diff::tally::Tally;
 use crate::engine::pipeline::RepairRequest;
 use crate::engine::status::{Shared, State};
@@ -159,7 +160,7 @@ impl Work {
             let (config, stop) = (Arc::clone(&config), stop.clone());
             let (stream, local) = (route.stream.as_str().into(), route.local.clone());
             let work = async move {
-                let ended = Box::pin(one(&config, index, route, takeover, status, stop)).await;
+                let ended = Box::pin(whenever_assigned(&config, index, route, takeover, status, stop)).await;
                 if let Err(error) = &ended {
                     local.note_end(&error.to_string());
                 }
@@ -210,10 +211,34 @@ async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop:
     })
 }
 
-async fn one(
+/// Runs a pipeline. If it applies a partition of a topic, runs it whenever this process has that partition.
+async fn whenever_assigned(
     config: &Config,
     index: usize,
     mut route: Route,
+    takeover: bool,
+    status: Shared,
+    stop: watch::Receiver<bool>,
+) -> Result<()> {
+    let Some(log) = route.source.log() else { return one(config, index, &mut route, takeover, status, stop).await };
+    // Take no partition from other processes before both sides answer.
+    route.local.make()?;
+    let mut ended = meet(&mut route, &status, &stop).await.map(drop);
+    // Join even after an error: the siblings may have joined, and must leave with this stream.
+    let mut member = Member::join(log.as_ref(), &status, stop)?;
+    while ended.is_ok() && member.wait().await {
+        let (halt, halted) = watch::channel(false);
+        // The group has given up the previous owner, so there is no need to wait for it.
+        ended = member.run(halt, Box::pin(one(config, index, &mut route, true, status.clone(), halted))).await;
+    }
+    member.leave(ended.is_err()).await;
+    ended
+}
+
+async fn one(
+    config: &Config,
+    index: usize,
+    route: &mut Route,
     takeover: bool,
     status: Shared,
     stop: watch::Receiver<bool>,
@@ -226,26 +251,26 @@ async fn one(
         Err(error) => return Err(named(error)),
     };
     route.local.note_end("");
-    if meet_unless_asked(&mut route, &status, &stop).await.map_err(named)?.is_none() {
+    if meet_unless_asked(route, &status, &stop).await.map_err(named)?.is_none() {
         return Ok(());
     }
     let (requests, mut repairs) = mpsc::channel(1);
     let control = Server::bind(&route.local)?;
     let owner = ownership.owner().clone();
-    mark::end_earlier(&route, &config.pipelines[index], &owner).await.map_err(named)?;
-    if inspect(&route).await.map_err(named)?.is_none() {
+    mark::end_earlier(route, &config.pipelines[index], &owner).await.map_err(named)?;
+    if inspect(route).await.map_err(named)?.is_none() {
         route.local.forget_complete();
     }
     let (halt, halted) = watch::channel(false);
-    let pipeline = work::pipeline(&route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;
+    let pipeline = work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;
     let (over, ended) = watch::channel(false);
     let source = Arc::clone(&pipeline.source);
     let serving = tokio::spawn(
         control.serve(Arc::new(Answers { status: status.clone(), requests, source, halt: halt.clone() }), ended),
     );
-    let running = Box::pin(pair::beside(&route, Box::pin(pipeline.run(&mut repairs))));
-    let running = noting(&route.local, &status, running);
-    let result = opposite::unless(&route, stop.clone(), &halt, running).await;
+    let running = Box::pin(pair::beside(route, Box::pin(pipeline.run(&mut repairs))));
+    let running = noting(route, &status, running);
+    let result = opposite::unless(route, stop.clone(), &halt, running).await;
     let result = match result {
         // End with an error, so that a supervisor restarts this process. If `promote` fails, the copy then stays up to
         // date.
@@ -260,14 +285,17 @@ async fn one(
 }
 
 /// Runs `pipeline`, and saves every second the time up to which the copy is complete. If the source is lost, `promote`
-/// shows that time.
-async fn noting<T>(local: &Local, status: &Shared, pipeline: impl Future<Output = T>) -> T {
+/// shows that time. Also passes the lag on through a topic: a capture publishes its own, and an applier adds that.
+async fn noting<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
+    let (applied, filled, clock) = (route.source.log(), route.sink.log(), RealClock::default());
     let note = async {
         loop {
+            applied.iter().for_each(|log| status.update(|status| status.delay = log.delay(clock.wall())));
             tokio::time::sleep(NOTE_EVERY).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete, status.consistent) {
-                local.note_complete(complete);
+                route.local.note_complete(complete);
+                filled.iter().for_each(|log| log.publish(status.lag.unwrap_or_default(), complete));
             }
         }
     };

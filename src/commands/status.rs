@@ -16,6 +16,7 @@ use crate::commands::promote;
 use crate::commands::route::Route;
 use crate::commands::view::{View, Views, positions, was_consistent};
 use crate::config::{Config, Pipeline};
+use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::plan::{self, Plan};
 use crate::engine::status::State;
 use crate::error::{Error, Result};
@@ -76,6 +77,9 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
         return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, record.as_ref(), head.as_ref().ok());
+    if let Some(log) = route.source.log() {
+        view.lag_seconds = view.lag_seconds.map(|lag| lag + log.delay(RealClock::default().wall()).as_secs_f64());
+    }
     if let Some(record) = record
         && is_moved(&route, &record, REFRESH).await?
     {

@@ -123,6 +123,7 @@ pub struct Views {
 /// `budget` is the lag that the configuration allows.
 pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
     let why = match status.state {
+        State::Standby if status.is_elsewhere => return None,
         State::Stopped => "stopped".to_owned(),
         State::Standby => "standing by while another process owns the pipeline".to_owned(),
         State::Snapshot => "the first copy is under way".to_owned(),
@@ -145,9 +146,19 @@ pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
 pub fn reason(status: &Status) -> String {
     let of_sides = [status.refusal.clone(), status.concern.clone()];
     let waits = if status.refusal.is_some() || !status.silence.is_zero() { None } else { waits::long(&status.name) };
-    let all = [silence(status), behind(status), Some(status.reason.clone())].into_iter().chain(of_sides).chain([waits]);
+    let all = [silence(status), delayed(status), behind(status), Some(status.reason.clone())]
+        .into_iter()
+        .chain(of_sides)
+        .chain([waits]);
     let said: Vec<String> = all.flatten().filter(|text| !text.is_empty()).collect();
     said.join("; ")
+}
+
+/// Returns how far a topic is behind its own source, if that is more than a capture needs under load.
+fn delayed(status: &Status) -> Option<String> {
+    let seconds = status.delay.as_secs();
+    (seconds >= 5 && status.silence.is_zero())
+        .then(|| format!("the topic is {seconds} s behind its source; check the pipeline that fills it"))
 }
 
 /// The beginning of the reason while the source does not answer.
@@ -173,7 +184,7 @@ const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 /// Returns what the copy lacks while it catches up, unless it keeps up or the status already has another reason.
 fn behind(status: &Status) -> Option<String> {
     let is_told = !status.reason.is_empty() || status.refusal.is_some() || !status.silence.is_zero();
-    let is_current = status.consistent && status.lag.is_some_and(|lag| lag < CURRENT);
+    let is_current = status.consistent && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
     if status.state != State::CatchingUp || is_told || is_current {
         return None;
     }

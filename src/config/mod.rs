@@ -17,13 +17,14 @@ pub use objects::ObjectPipeline;
 pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
 
 use crate::error::{Error, Result};
+use crate::model::Slice;
 use crate::yaml::tree::{self, Value};
 use crate::yaml::{Context, Outside, Process, Section, expand};
 
 /// The contents of a configuration file. A few fields come from the command line.
 #[derive(Debug)]
 pub struct Config {
-    /// The pipelines that copy rows.
+    /// The pipelines that copy rows. A pipeline that applies a topic is here once for each partition.
     pub pipelines: Vec<Pipeline>,
     /// The pipelines that copy objects. Both lists together have at least one pipeline, and all names differ.
     pub object_pipelines: Vec<ObjectPipeline>,
@@ -114,6 +115,7 @@ pub fn parse(file: &str, text: &str, outside: &dyn Outside) -> Result<Config> {
     };
     let names = config.names();
     if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
+        let name = Slice::pipeline(name);
         return Err(Error::config(format!(
             "read {file}: two pipelines are called `{name}`; give each a `name` of its own"
         )));
@@ -157,7 +159,7 @@ impl Whole {
     fn add(&mut self, section: &Section<'_>) -> Result<()> {
         match objects::is_wanted(section)? {
             true => self.object_pipelines.push(objects::read(section)?),
-            false => self.pipelines.push(pipeline::read(section)?),
+            false => self.pipelines.extend(pipeline::sliced(pipeline::read(section)?)),
         }
         Ok(())
     }

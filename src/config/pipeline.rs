@@ -8,11 +8,11 @@ use crate::backends::endpoint::{Manage, Settings, Side};
 use crate::config::{rules, side};
 use crate::error::{Error, Result};
 use crate::filter::rules::Rules;
-use crate::model::Layout;
+use crate::model::{Layout, Slice};
 use crate::yaml::{Secret, Section};
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Pipeline {
     /// Stream name. The sink stores the stream's checkpoints under this name.
     pub name: String,
@@ -120,6 +120,13 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     if let (Lanes::Fixed(2..), Some(why)) = (lanes, one_lane(&*src, &journal)) {
         return Err(section.wrong("lanes", why));
     }
+    if matches!(lanes, Lanes::Fixed(2..)) && dst.is_log() {
+        return Err(section.wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions"));
+    }
+    let rules = rules::read(section, &*src)?;
+    if src.is_log() && !rules.rename.is_empty() {
+        return Err(section.wrong("rename", "would move keys to other partitions; rename them in the capture"));
+    }
     // Like Teleport, treat 0 and less as 1.
     let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?.unwrap_or(4).max(1);
     Ok(Pipeline {
@@ -135,12 +142,20 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
         manage: manage(section)?,
         lanes,
         lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(5)),
-        rules: rules::read(section, &*src)?,
+        rules,
         is_audit: src.is_audit(),
         shares: Vec::new(),
         src,
         dst,
     })
+}
+
+/// Returns one pipeline for each slice of the source, or `pipeline` itself if its source has no slices.
+pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
+    let one =
+        |src: Arc<dyn Settings>| Some(Pipeline { name: src.slice()?.stream(&pipeline.name), src, ..pipeline.clone() });
+    let slices: Vec<_> = pipeline.src.slices().into_iter().filter_map(one).collect();
+    if slices.is_empty() { vec![pipeline] } else { slices }
 }
 
 /// Reads the key `name`.
@@ -161,7 +176,7 @@ fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
 impl Pipeline {
     /// Returns whether the pipeline has the default name. Other files with the same `state_dir` may have it, too.
     pub fn has_default_name(&self) -> bool {
-        self.name == default_name(&*self.src, &*self.dst)
+        Slice::pipeline(&self.name) == default_name(&*self.src, &*self.dst)
     }
 }
 
@@ -181,7 +196,11 @@ fn together(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Re
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
-    if src.layout() == Layout::Raw && !src.is_audit() && src.backend() != dst.backend() {
+    if src.is_log() && dst.is_log() {
+        return Err(section.wrong("dst", "is a topic, like `src`; capture the original source into each topic"));
+    }
+    let has_log = src.is_log() || dst.is_log();
+    if src.layout() == Layout::Raw && !src.is_audit() && !has_log && src.backend() != dst.backend() {
         let what = format!(
             "are of different types ({} and {}), but `layout: raw` copies only between two of the same type; leave \
              `layout` out to copy Teleport's items",

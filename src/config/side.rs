@@ -66,6 +66,5 @@ const LATER: &[(&str, &[&str])] = &[
             "limit_watch_query",
         ],
     ),
-    ("kafka", &["brokers", "topic", "layout"]),
     ("journal", &["path"]),
 ];

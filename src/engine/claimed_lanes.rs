@@ -268,11 +268,12 @@ impl<'a> ClaimedLanes<'a> {
         let status = self.pipeline.status.update(|status| {
             (status.drained, status.unheard) = (drained, drained || !self.is_open);
             status.silence = if status.unheard { silence } else { Duration::ZERO };
-            (status.changes, status.complete) = (changes, complete);
+            status.changes = changes;
+            status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
             status.concern = self.pipeline.source.concern();
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
-            status.lag = (!status.head.is_empty()).then_some(lag);
+            status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });
         report::status(&self.gauges, &status);

@@ -74,6 +74,10 @@ pub struct Status {
     /// Age of the oldest head of the source that the frontier does not cover. Zero if the frontier covers the newest
     /// head; `None` before the first head.
     pub lag: Option<Duration>,
+    /// How far the source itself is behind the store that it was captured from. `lag` and `complete` include it.
+    pub delay: Duration,
+    /// Whether another process of a consumer group runs the stream. That is normal, so this process stays ready.
+    pub is_elsewhere: bool,
     /// The sink has everything that the source had at this time. `None` until the frontier covers a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
@@ -154,6 +158,11 @@ impl Shared {
     /// Changes the status, and returns the result of `change`.
     pub fn update<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
         change(&mut self.lock())
+    }
+
+    /// Forgets the source's heads, because this process does not run the stream any more.
+    pub fn forget_lag(&self) {
+        *self.lag() = Lag::default();
     }
 
     /// Returns the data to compute the lag.

@@ -13,6 +13,7 @@ mod marks;
 mod position;
 mod promotion;
 mod shown;
+mod slice;
 
 pub use backend::{Backend, Layout};
 pub use batch::{Batch, Buffers, Change, Draft, Edit, Home, Mark, Op, Row, Steps, Table};
@@ -27,3 +28,4 @@ pub use marks::{StreamMark, WalkId};
 pub use position::{PartitionId, Position};
 pub use promotion::Promotion;
 pub use shown::{family, shown};
+pub use slice::{Assignment, Slice};

@@ -270,10 +270,12 @@ fn is_pure(path: &str) -> bool {
         "place.rs",
         "lineage.rs",
         "version.rs",
+        "columns.rs",
     ];
     let name = path.rsplit('/').next().unwrap();
     path.starts_with("src/model/")
-        || path == "src/convert.rs"
+        || path.starts_with("src/convert")
+        || path == "src/backends/kafka/state.rs"
         || path == "src/audit/conversion.rs"
         || ["src/ledger.rs", "src/objects/layout.rs", "src/commands/objects/schedule.rs"].contains(&path)
         || (path.starts_with("src/commands/init/") && name != "mod.rs")
@@ -345,6 +347,7 @@ const SPAWNERS: &[(&str, &str)] = &[
     ("src/backends/tail.rs", "a source is read whether or not a batch is taken"),
     ("src/backends/dynamodb/stream/pages.rs", "pages arrive while another one is passed on"),
     ("src/backends/conditional/writer.rs", "several commits are in flight"),
+    ("src/backends/kafka/client.rs", "the calls of librdkafka block"),
     ("src/backends/etcd/writer.rs", "repairs leases beside the commits"),
     ("src/backends/postgres/conn/", "a connection is driven beside its users"),
     ("src/backends/postgres/writer/", "commits of a lane continue after their caller has returned"),

@@ -23,7 +23,7 @@ pub use self::writer::{Answer, Lane};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 use crate::ledger::{Takeover, refuse_if_claimed};
-use crate::model::{Claim, Finding, LaneRecord, Layout, StreamId, StreamRecord, Table};
+use crate::model::{Claim, Finding, LaneRecord, Layout, Slice, StreamId, StreamRecord, Table};
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
@@ -165,11 +165,11 @@ impl<R: Records> ConditionalSink<R> {
         Ok((takeover, known, None))
     }
 
-    /// Fails if another stream writes to the place of the claimed stream.
+    /// Fails if another stream writes to the place of the claimed stream, unless it is a sibling.
     async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.stream).await?;
         let Place { name, word, .. } = self.records.place();
-        match found.streams.first() {
+        match found.streams.iter().find(|(other, _)| !Slice::are_siblings(other, claim.stream.as_str())) {
             None => Ok(found.proof),
             Some((other, _)) => Err(Error::config(format!(
                 "{claim}: {word} {name:?} belongs to stream {other}; give this pipeline that name, or another {word}"

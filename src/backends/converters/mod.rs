@@ -121,6 +121,12 @@ pub(crate) trait Codec: Bodies {
 
     /// Whether the backend can store `revision` unchanged.
     fn holds(&self, revision: &[u8]) -> bool;
+
+    /// Whether a source of this backend shows only a slice of the keys. Then most streams cannot see the cluster's
+    /// identity, and rely on that of their source.
+    fn is_sliced(&self) -> bool {
+        false
+    }
 }
 
 /// Converts Teleport's items between the encodings of two backends.
@@ -191,7 +197,7 @@ impl Converter for Items {
     }
 
     fn identity_key(&self) -> Option<&'static [u8]> {
-        Some(CLUSTER)
+        (!self.source.is_sliced()).then_some(CLUSTER)
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {

@@ -19,7 +19,7 @@ use super::writer::DynamoLane;
 use crate::backends::conditional::{Claimed, Known};
 use crate::error::{Error, Result};
 use crate::ledger::Takeover;
-use crate::model::{Claim, LaneRecord, Position, StreamId, StreamMark};
+use crate::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. `holder` is a removed stream that still has the table's reservation, if there is one.
@@ -156,12 +156,13 @@ fn delete(
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for `stream`. `holder` is a removed stream that still has the
-/// reservation, if there is one.
+/// Builds the action that reserves the data table for `stream` and its siblings. `holder` is a removed stream that
+/// still has the reservation, if there is one.
 fn hold(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::HELD, access.table()));
-    held.set("By", s(stream.as_str()));
-    held.absent_or("By", &[stream.as_str(), holder.unwrap_or(stream.as_str())]);
+    let pipeline = Slice::pipeline(stream.as_str());
+    held.set("By", s(pipeline));
+    held.absent_or("By", &[pipeline, holder.unwrap_or(pipeline)]);
     held.action(&access.options().checkpoints)
 }
 
@@ -265,7 +266,7 @@ fn release(access: &Access, stream: &StreamId) -> Result<TransactWriteItem> {
         .set_key(Some(ledger::key(ledger::HELD, access.table())))
         .condition_expression("attribute_not_exists(#by) OR #by = :stream")
         .expression_attribute_names("#by", "By")
-        .expression_attribute_values(":stream", s(stream.as_str()))
+        .expression_attribute_values(":stream", s(Slice::pipeline(stream.as_str())))
         .build()
         .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(held).build())

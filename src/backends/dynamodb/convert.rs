@@ -115,6 +115,6 @@ impl Converter for Raw {
     }
 }
 
-fn no_patches() -> Error {
+pub(super) fn no_patches() -> Error {
     Error::bug("complete a partial row: a DynamoDB source sends only whole rows")
 }

@@ -24,6 +24,7 @@ mod change;
 pub mod check;
 mod claim;
 pub mod clock;
+mod columns;
 pub mod connect;
 mod convert;
 mod create;

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::backends::dynamodb::options::Capacity;
 use crate::backends::dynamodb::{BACKEND, Options, Role, endpoint};
 use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::convert::columns::Columns;
 use crate::error::{Error, Result};
 use crate::model::{Backend, Layout, is_loopback};
 use crate::yaml::Section;
@@ -96,6 +97,10 @@ impl Settings for Options {
         let query: Vec<_> = keys.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?))).collect();
         let mark = if query.is_empty() { "" } else { "?" };
         self.is_audit.then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(super::columns::DynamoColumns::default()))
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {

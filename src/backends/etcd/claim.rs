@@ -128,7 +128,7 @@ pub async fn neighbours(cluster: &Cluster, stream: &StreamId) -> Result<Neighbou
         let before = |end: &[u8], first: &[u8]| end != b"\0" && end <= first;
         if !before(&here.1, &there.0) && !before(&there.1, &here.0) {
             let name = row.key.strip_prefix(&ledger::streams()[..]).unwrap_or_default();
-            streams.push((String::from_utf8_lossy(name).into_owned(), other.foreign));
+            streams.push((percent_encoding::percent_decode(name).decode_utf8_lossy().into_owned(), other.foreign));
         }
     }
     Ok(Neighbours { streams, proof })

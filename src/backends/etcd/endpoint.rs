@@ -6,7 +6,7 @@ use crate::backends::endpoint::{Endpoint, Side, Special, Wanted, settings_of};
 use crate::backends::etcd::settings::EtcdSettings;
 use crate::backends::etcd::{BACKEND, Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};
 use crate::convert::Largest;
-use crate::error::{Fault, Result};
+use crate::error::{Error, Fault, Result};
 use crate::model::Finding;
 use crate::sink::Sink;
 use crate::source::{Fut, Source};
@@ -14,7 +14,9 @@ use crate::store::Store;
 
 pub(super) fn open(settings: &EtcdSettings, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
     let [src, dst] = [wanted.source, wanted.sink].map(settings_of::<EtcdSettings>);
-    let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref())).unwrap_or_default();
+    let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref()));
+    let missing = || Error::config("open `dst`: a topic holds keys without their prefix; set `prefix` in `dst`");
+    let prefix = prefix.ok_or_else(missing)?;
     let options = Options {
         stream: wanted.name.to_owned(),
         role: if side == Side::Source { Role::Source } else { Role::Sink },

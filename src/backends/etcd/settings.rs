@@ -10,7 +10,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
-use crate::backends::etcd::{BACKEND, Options, Role, endpoint};
+use crate::backends::etcd::{BACKEND, Options, Role, body, endpoint};
+use crate::convert::columns::{Columns, ItemColumns};
 use crate::error::Result;
 use crate::model::{Backend, Layout, is_loopback};
 use crate::yaml::Section;
@@ -63,6 +64,10 @@ impl Settings for EtcdSettings {
 
     fn layout(&self) -> Layout {
         self.options.layout
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(ItemColumns(body::to_item)))
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {

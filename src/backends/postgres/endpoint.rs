@@ -31,6 +31,7 @@ fn options(settings: &Options, wanted: &Wanted<'_>) -> Options {
         manage_publication: wanted.manage.publication,
         max_retained: wanted.max_retained,
         relieved: wanted.relayed,
+        has_siblings: wanted.source.slice().is_some_and(|slice| slice.count > 1),
         ..settings.clone()
     }
 }

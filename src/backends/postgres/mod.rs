@@ -4,7 +4,7 @@
 //! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
 //! - [`name`] is a table's name, [`shape`] its definition, [`rowcodec`] the encoding of its rows, in Teleport's layout
-//!   and in the raw one. [`audit`] converts the rows of Teleport's audit log.
+//!   and in the raw one. [`audit`] converts the rows of Teleport's audit log. `columns` shows rows as JSON.
 //! - [`catalog`] reads table definitions from a server; [`ddl`] creates the same tables on another one.
 //! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
 //!   replication stream.
@@ -13,6 +13,7 @@
 pub mod admin;
 pub mod audit;
 pub mod catalog;
+mod columns;
 pub mod conn;
 mod convert;
 pub mod ddl;

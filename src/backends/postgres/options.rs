@@ -45,6 +45,8 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the database holds Teleport's audit events. Then `layout` is raw, and `tables` names Teleport's tables.
     pub is_audit: bool,
+    /// Whether siblings of the stream write other keys of the same tables, see [`crate::model::Slice`].
+    pub has_siblings: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
     /// Name of the stream. The names of slot and publication are derived from it.
@@ -76,6 +78,7 @@ impl Options {
             auth_mode: AuthMode::Password,
             layout: Layout::Teleport,
             is_audit: false,
+            has_siblings: false,
             tables: Vec::new(),
             stream: stream.into(),
             state_dir: PathBuf::from("driftless-state"),

@@ -74,7 +74,9 @@ pub fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
     }
     let number = |text: &str| text.parse::<i64>().ok();
     let read = || {
-        let (last, increment) = std::str::from_utf8(sink).ok()?.split_once(' ')?;
+        let sink = std::str::from_utf8(sink).ok()?;
+        // A topic holds no increment. By default, only sequences that count down have negative values.
+        let (last, increment) = sink.split_once(' ').unwrap_or((sink, sink));
         Some((number(std::str::from_utf8(source).ok()?)?, number(last)?, number(increment)?))
     };
     let (source, sink, increment) =
@@ -95,6 +97,8 @@ mod tests {
             ("-5", "-7 -2", true),
             ("-5", "-3 -2", false),
             ("5", "", true),
+            ("5", "37", true),
+            ("-5", "-3", false),
         ] {
             assert_eq!(is_covered(source.as_bytes(), sink.as_bytes()).unwrap(), covered, "{source} {sink}");
         }

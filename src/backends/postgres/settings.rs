@@ -5,8 +5,10 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::backends::postgres::columns::PgColumns;
 use crate::backends::postgres::conn::text;
 use crate::backends::postgres::{AuthMode, BACKEND, Options, audit, endpoint};
+use crate::convert::columns::Columns;
 use crate::error::Result;
 use crate::model::{Backend, Layout};
 use crate::yaml::Section;
@@ -56,6 +58,10 @@ impl Settings for Options {
     fn audit_uri(&self) -> Option<String> {
         let mode = mode_name(self.auth_mode).map(|name| format!("#auth_mode={name}")).unwrap_or_default();
         text::url_without_passwords(&self.conn_string).filter(|_| self.is_audit).map(|url| url + &mode)
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(PgColumns::default()))
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {

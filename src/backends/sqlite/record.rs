@@ -14,7 +14,7 @@ use super::fault::fault;
 use crate::error::{Error, Result};
 use crate::ledger::{self, CommitState, LaneState};
 use crate::model::{
-    Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord,
+    Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, Slice, StreamId, StreamMark, StreamRecord,
 };
 
 pub(super) struct Lane {
@@ -108,19 +108,18 @@ pub fn replaced(connection: &Connection) -> Result<()> {
 }
 
 /// Reads the current record of the claimed lane, if there is one. Fails if the destination belongs to another stream,
-/// unless [`Claim::foreign`] is set. Also fails if the stream began with other backends, layouts or prefixes.
+/// unless it is a sibling or [`Claim::foreign`] is set. Also fails if the stream began with other backends, layouts or
+/// prefixes.
 ///
 /// # Errors
 /// Config.
 pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Result<Option<Lane>> {
-    let other: Option<String> = connection
-        .query_row(
-            "select stream from driftless_lane where stream <> ?1 and stream not like '!%' limit 1",
-            [claim.stream.as_str()],
-            |row| row.get(0),
-        )
-        .optional()
-        .map_err(|error| fault(attempt, error))?;
+    let text = "select distinct stream from driftless_lane where stream <> ?1 and stream not like '!%'";
+    let others = connection
+        .prepare(text)
+        .and_then(|mut query| query.query_map([claim.stream.as_str()], |row| row.get(0))?.collect());
+    let others: Vec<String> = others.map_err(|error| fault(attempt, error))?;
+    let other = others.iter().find(|other| !Slice::are_siblings(other, claim.stream.as_str()));
     if let (Some(other), false) = (other, claim.foreign) {
         return Err(Error::config(format!(
             "{attempt}: the destination belongs to stream {other}; give this pipeline that name, or another destination"

@@ -19,7 +19,7 @@ use crate::engine::diff::pages::Pages;
 use crate::engine::flow::ended_partitions::Step;
 use crate::error::{Error, Fault, Result};
 use crate::model::{
-    Batch, Checkpoint, Micros, Op, PartitionId, Position, Promotion, StreamId, StreamMark, StreamRecord,
+    Batch, Checkpoint, Micros, Op, PartitionId, Position, Promotion, Slice, StreamId, StreamMark, StreamRecord,
 };
 use crate::source::{AskPromotion, Fut};
 use crate::store::{Range, Store};
@@ -91,6 +91,8 @@ pub struct Guard {
     promotions: AskPromotions,
     /// The prefix of the heartbeats; `None` if the layout has none.
     prefix: Option<&'static [u8]>,
+    /// The keys that the stream brings, if it does not bring all.
+    slice: Option<Slice>,
     source: Option<Arc<dyn Store>>,
     sink: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
@@ -109,12 +111,17 @@ impl Guard {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let prefix = converter.heartbeats();
-        Self { stream, converter, promotions, prefix, source, sink, clock, seen: Mutex::default() }
+        Self { stream, converter, promotions, prefix, slice: None, source, sink, clock, seen: Mutex::default() }
     }
 
     /// Makes the guard heed only promotions, not auth servers that run on the destination.
     pub fn without_heartbeats(self) -> Self {
         Self { prefix: None, ..self }
+    }
+
+    /// Tells the guard that the stream brings only the heartbeats in `slice`, and its siblings bring the others.
+    pub fn within(self, slice: Option<Slice>) -> Self {
+        Self { slice, ..self }
     }
 
     /// Checks the destination before anything is written. `record` is the destination's record of the stream.
@@ -249,7 +256,7 @@ impl Guard {
         if suspect().is_some() {
             let asked = self.ask_source().await;
             if let Some(beat) = suspect() {
-                let is_certain = asked.is_ok() || self.has_looked();
+                let is_certain = asked.is_ok() || (self.has_looked() && self.brings(&beat));
                 return Err(if is_certain { self.refusal(&beat, now) } else { self.doubt(&beat) });
             }
         }
@@ -262,6 +269,12 @@ impl Guard {
     fn has_looked(&self) -> bool {
         let seen = self.seen();
         seen.before.is_some() || !seen.source.is_empty()
+    }
+
+    /// Returns whether this stream copies the heartbeats of the server that has written `beat`.
+    fn brings(&self, beat: &Heartbeat) -> bool {
+        self.slice
+            .is_none_or(|slice| slice.holds("", &[self.prefix.unwrap_or_default(), beat.server.as_bytes()].concat()))
     }
 
     /// Learns the source's current heartbeats.

@@ -55,6 +55,14 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
         return Ok(());
     }
     let session = Session::open(destination).await?;
+    if destination.has_siblings {
+        // Only one sibling creates the tables. The lock ends with the session.
+        let locked =
+            session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
+        locked.await.map_err(|error| translate(&error, "wait for the other partitions to create the tables"))?;
+    }
+    // The first copy of one sibling may end long before that of another, so their tables get all keys at once.
+    let load = load && !destination.has_siblings;
     let mut survey = Survey::default();
     for table in tables.iter().filter(|table| !table.goes_along()) {
         survey.look(&session, destination, &Shape::of(table)?, load, Act::Widen).await?;
@@ -135,6 +143,20 @@ fn strict(target: &Target, shape: &Shape) -> Option<Finding> {
     (!columns.is_empty()).then(|| Finding::new(Level::Warning, what, mend))
 }
 
+/// Returns an error if rows with different keys can conflict. Siblings keep only the order of each key, so they could
+/// give a unique value to its new row before they have taken it from the old one.
+fn unordered(shape: &Shape) -> Option<Finding> {
+    let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
+    let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
+    let name = constraints.chain(indexes).find(|name| **name != shape.key_index)?;
+    let what =
+        format!("table {:?} has the unique index {name:?}, which needs all its changes in order", shape.full_name());
+    Some(Finding::error(
+        what,
+        "capture it into a topic with `partitions: 1`, or drop the index and restart the capture",
+    ))
+}
+
 /// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
 ///
 /// # Errors
@@ -185,6 +207,7 @@ impl Survey {
     ) -> Result<()> {
         const ALTER: &str =
             "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
+        self.refused.extend(unordered(shape).filter(|_| destination.has_siblings));
         let Some(mut target) = Target::find(session, &shape.schema, &shape.name).await? else {
             self.missing.push(names::free(session, Arc::clone(shape)).await?);
             return Ok(());

@@ -12,7 +12,7 @@ use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
 use crate::backends::postgres::writer::session::{Session, get};
 use crate::error::{Error, Result};
-use crate::model::Claim;
+use crate::model::{Claim, Slice};
 
 /// Makes stream `$2` the owner of table `$1`, if the table has no owner or its owner no longer exists.
 const TAKE: &str = "\
@@ -22,7 +22,7 @@ const TAKE: &str = "\
 /// Finds another stream that owns the table, or a stream of an earlier release, whose table is unknown.
 const NEIGHBOUR: &str = "\
     select s.name from driftless.stream s left join driftless.position p on p.stream = '!held' and p.position = s.name \
-    where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1) limit 1";
+    where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1)";
 
 /// Makes the claim's stream the owner of its table `kv`, in the claim's transaction. Returns false if another claim
 /// keeps the lock for too long. `known`: the stream already has a record. A new stream fails if another stream writes
@@ -46,21 +46,23 @@ pub async fn hold(session: &Session, claim: &Claim, known: bool) -> Result<bool>
     Ok(true)
 }
 
-/// Fails if another stream writes to the table `kv` that `claim` needs for a new stream. driftless' tables must exist.
+/// Fails if a stream other than a sibling writes to the table `kv` that `claim` needs for a new stream. driftless'
+/// tables must exist.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.
 pub async fn refuse_neighbours(session: &Session, claim: &Claim) -> Result<()> {
     let (table, stream) = (ddl::qualified(&session.schema, "kv"), claim.stream.as_str());
     let attempt = || format!("claim lane {} of stream {stream}", claim.lane);
-    let row = session.client.query_opt(NEIGHBOUR, &[&table, &stream]).await;
-    match row.map_err(|error| translate(&error, attempt()))? {
+    let rows =
+        session.client.query(NEIGHBOUR, &[&table, &stream]).await.map_err(|error| translate(&error, attempt()))?;
+    let others = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
+    match others.iter().find(|other| !Slice::are_siblings(other, stream)) {
         None => Ok(()),
-        Some(row) => Err(Error::config(format!(
-            "{}: table {table} of the destination belongs to stream {}; give this pipeline that name, or another \
+        Some(other) => Err(Error::config(format!(
+            "{}: table {table} of the destination belongs to stream {other}; give this pipeline that name, or another \
              destination",
-            attempt(),
-            get::<String>(&row, 0)?
+            attempt()
         ))),
     }
 }

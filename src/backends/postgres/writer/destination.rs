@@ -18,6 +18,8 @@ pub struct Destination {
     pub layout: Layout,
     /// Whether the database receives Teleport's audit events.
     pub is_audit: bool,
+    /// See [`Options::has_siblings`].
+    pub has_siblings: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
     generation: AtomicU64,
@@ -40,6 +42,7 @@ impl Destination {
             endpoint,
             layout: options.layout,
             is_audit: options.is_audit,
+            has_siblings: options.has_siblings,
             memory: options.memory,
             generation,
             fitted,

@@ -43,6 +43,9 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
         let attempt = || format!("add column {:?} to table {:?} of the destination", column.name, target.name);
         let sql = add(&target.sql, column, older);
         if let Err(error) = session.client.batch_execute(&locks::briefly(&sql)).await {
+            if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
+                return Err(Error::transient(format!("{}: another stream has just added it", attempt())));
+            }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
                     "{}: the table belongs to another role: run `{sql}` there as its owner; then the stream continues",

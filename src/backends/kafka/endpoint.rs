@@ -1,0 +1,145 @@
+//! Opens a side of a pipeline that is a topic.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::group::Group;
+use super::index::Index;
+use super::settings::KafkaSettings;
+use super::sink::{self, Catalog, KafkaSink};
+use super::source::{KafkaSource, Partition};
+use super::store::{Heartbeats, KafkaStore, Role};
+use super::topic::Topic;
+use super::{BACKEND, admin, convert, lock};
+use crate::backends::endpoint::{Endpoint, Log, Side, Special, Wanted};
+use crate::convert::columns::ItemColumns;
+use crate::error::{Error, Result};
+use crate::model::{Assignment, Finding, Layout, Micros, Slice};
+use crate::source::Fut;
+use crate::store::Store;
+
+pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
+    let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
+    // Two destinations in one group would each get only some partitions. So a copied file gets a group of its own.
+    let destination = serde_json::json!([wanted.sink.backend().0, wanted.sink.storage()]).to_string();
+    let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
+    topic.open(&format!("{}.{destination:08x}", Slice::pipeline(wanted.name)))?;
+    let (layout, memory, folder) = (options.layout, wanted.memory, wanted.state_dir.clone());
+    let mut place = format!("kafka {} {}", options.connection.brokers, options.topic);
+    let (mut source, mut sink) = (None, None);
+    let (role, index) = match settings.slice.filter(|_| side == Side::Source) {
+        Some(slice) => {
+            place.push_str(&format!("/{}", slice.index));
+            let index = Arc::new(Index::new(&topic, [slice.index].into_iter(), folder));
+            let contents = sink::contents(layout, wanted.sink.backend());
+            let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
+            let opened =
+                KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: memory / 8 };
+            source = Some(Arc::new(opened) as _);
+            (Role::Applier(partition), index)
+        }
+        None => {
+            let index = Arc::new(Index::new(&topic, 0..options.partitions, folder));
+            let catalog = Arc::new(catalog(layout, wanted)?);
+            let opened = KafkaSink {
+                topic: Arc::clone(&topic),
+                index: Arc::clone(&index),
+                catalog: Arc::clone(&catalog),
+                memory,
+            };
+            sink = Some(Arc::new(opened) as _);
+            (Role::Capture(catalog), index)
+        }
+    };
+    let store: Option<Arc<dyn Store>> =
+        Some(Arc::new(KafkaStore { topic: Arc::clone(&topic), index, role: role.clone() }));
+    let special = Arc::new(TopicSide { topic, role });
+    Ok(Endpoint { backend: BACKEND, layout, source, sink, followed: store.clone(), store, place, special })
+}
+
+fn catalog(layout: Layout, wanted: &Wanted<'_>) -> Result<Catalog> {
+    let backend = wanted.source.backend();
+    let columns = match layout {
+        Layout::Teleport => Arc::new(ItemColumns(convert::item)),
+        Layout::Raw => wanted.source.columns().ok_or_else(|| Error::bug(format!("read {backend} as columns")))?,
+    };
+    Ok(Catalog { backend, layout, columns, prepared: Mutex::default(), progress: Mutex::default() })
+}
+
+/// Answers the requests about one side that is a topic.
+struct TopicSide {
+    topic: Arc<Topic>,
+    role: Role,
+}
+
+impl Special for TopicSide {
+    /// Returns the identity that the first capture gave the topic.
+    fn identity(&self) -> Fut<'_, Option<String>> {
+        let role = self.role.clone();
+        self.topic.run(move |topic| {
+            let state = match role {
+                Role::Applier(partition) => Some(partition.state()?),
+                Role::Capture(_) => topic.read()?.state,
+            };
+            Ok(state.map(|state| format!("kafka/{}", state.identity)))
+        })
+    }
+
+    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+        let role = self.role.clone();
+        self.topic.run(move |topic| {
+            let Role::Applier(partition) = role else { return topic.read().map(|_| Vec::new()) };
+            let delay = partition.state()?.delay(jiff::Timestamp::now().as_microsecond());
+            let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
+            let mut found: Vec<_> = admin::grown(topic, partitions).into_iter().collect();
+            found.extend(partition.whole().err().map(|error| Finding::warning(error.to_string(), "")));
+            if delay > Duration::from_secs(10) {
+                let what = format!("topic {} is more than ten seconds behind its source", topic.options.topic);
+                found.push(Finding::warning(what, "check that its capture runs, and that both clocks are right"));
+            }
+            Ok(found)
+        })
+    }
+
+    fn log(self: Arc<Self>) -> Option<Arc<dyn Log>> {
+        Some(self)
+    }
+}
+
+impl Log for TopicSide {
+    fn publish(&self, lag: Duration, complete: Micros) {
+        if let Role::Capture(catalog) = &self.role {
+            lock(&catalog.progress).replace((lag, complete));
+        }
+    }
+
+    fn delay(&self, now: Micros) -> Duration {
+        self.topic.known().state.map(|state| state.delay(now)).unwrap_or_default()
+    }
+
+    fn heartbeats(&self) -> Arc<dyn Store> {
+        Arc::new(Heartbeats(Arc::clone(&self.topic)))
+    }
+
+    fn join(&self) -> Result<watch::Receiver<Assignment>> {
+        let Role::Applier(partition) = &self.role else { return Err(Error::bug("join a consumer group as a capture")) };
+        let mut joined = lock(&self.topic.group);
+        let group = match &mut *joined {
+            Some(group) => group,
+            none => none.insert(Group::join(&self.topic)?),
+        };
+        Ok(group.assignment(partition.index))
+    }
+
+    fn leave(&self) -> Fut<'_, ()> {
+        let group = lock(&self.topic.group).clone();
+        Box::pin(async move {
+            if let Some(group) = group {
+                group.leave().await;
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! The newest row of each key in some partitions. Kafka cannot look up a key, so driftless reads the partitions into a
+//! temporary SQLite file. All functions block.
+//!
+//! Only copies, comparisons, clears and patches need the file. It holds secrets, so only its owner may read it, and it
+//! has no name: the space is free again when the process ends, even after a crash.
+
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rdkafka::Message as _;
+use rusqlite::{Connection, OptionalExtension as _, params};
+
+use super::lock;
+use super::reader::{self, Reader};
+use super::state::{Place, TableId};
+use super::topic::{Known, Topic};
+use crate::error::{Error, Result};
+use crate::model::Table;
+
+/// LIMIT: how long an unused file is kept.
+const UNUSED: Duration = Duration::from_secs(60);
+/// LIMIT: bytes that the reader may read ahead.
+const PREFETCH: usize = 4 << 20;
+
+/// Nothing in the file has to survive a crash.
+const SCHEMA: &str = "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
+    pragma cache_size = -4096; pragma temp_store = memory;
+    create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
+
+/// The rows of some partitions. Reads nothing before its first use.
+pub(super) struct Index {
+    topic: Arc<Topic>,
+    partitions: Vec<i32>,
+    /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
+    folder: PathBuf,
+    rows: Mutex<Option<Rows>>,
+    /// The end of each partition after this process's last commit. Readers see a commit a moment after its answer.
+    written: Mutex<Vec<Place>>,
+}
+
+/// The file, and the reader that fills it.
+pub(super) struct Rows {
+    topic: Arc<Topic>,
+    file: Connection,
+    /// `None` while the topic does not exist.
+    reader: Option<Reader>,
+    known: Known,
+    /// When the file was last used; `None` if it is kept for good.
+    used: Option<Instant>,
+}
+
+/// A row without its key: the id of its table, the table, and the body.
+pub(super) type Found = (TableId, Arc<Table>, Vec<u8>);
+
+impl Index {
+    pub(super) fn new(topic: &Arc<Topic>, partitions: impl Iterator<Item = u16>, folder: PathBuf) -> Self {
+        Self {
+            topic: Arc::clone(topic),
+            partitions: partitions.map(i32::from).collect(),
+            folder,
+            rows: Mutex::default(),
+            written: Mutex::default(),
+        }
+    }
+
+    /// Makes later reads wait for the records up to `ends`, which this process has committed.
+    pub(super) fn expect(&self, ends: &[Place]) {
+        ends.clone_into(&mut lock(&self.written));
+    }
+
+    /// Reads all records that are committed now, and then calls `read` with the rows.
+    pub(super) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
+        let mut slot = lock(&self.rows);
+        let known = self.topic.read()?;
+        let lineage = |known: &Known| known.state.as_ref().map(|state| state.lineage.clone());
+        // After an error the file is dropped, because it may lack a part of what the reader has read.
+        let mut rows = match slot.take().filter(|rows| lineage(&rows.known) == lineage(&known)) {
+            Some(rows) => Rows { known, used: rows.used.map(|_| Instant::now()), ..rows },
+            None => {
+                let (topic, file) = (Arc::clone(&self.topic), create(&self.folder)?);
+                Rows { topic, file, reader: None, known, used: Some(Instant::now()) }
+            }
+        };
+        let written = lock(&self.written).clone();
+        rows.catch_up(&self.partitions, &written)?;
+        read(slot.insert(rows))
+    }
+
+    /// Drops the file if it has not been used for a while.
+    pub(super) fn tidy(&self) {
+        if let Ok(mut slot) = self.rows.try_lock() {
+            slot.take_if(|rows| rows.used.is_some_and(|used| used.elapsed() > UNUSED));
+        }
+    }
+}
+
+fn create(folder: &Path) -> Result<Connection> {
+    let folder = if folder.is_dir() { folder.to_owned() } else { std::env::temp_dir() };
+    let path = folder.join(format!("driftless-rows-{}", uuid::Uuid::new_v4().simple()));
+    let failed = |error| Error::transient(format!("create a temporary file in {}", folder.display())).because(error);
+    std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
+    let file = Connection::open(&path).and_then(|file| file.execute_batch(SCHEMA).map(|()| file));
+    std::fs::remove_file(&path).map_err(failed)?;
+    file.map_err(fault)
+}
+
+fn fault(error: rusqlite::Error) -> Error {
+    Error::transient("keep the rows of the topic in a temporary file under `state_dir`").because(error)
+}
+
+impl Rows {
+    fn catch_up(&mut self, partitions: &[i32], written: &[Place]) -> Result<()> {
+        let Self { topic, file, reader, known, .. } = self;
+        let (cluster, name) = (&topic.cluster, &topic.options.topic);
+        if reader.is_none() && cluster.describe(name)?.1.is_some() {
+            let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
+            *reader = Some(Reader::open(cluster, name, &from, PREFETCH)?);
+        }
+        let Some(reader) = reader else { return Ok(()) };
+        let mut targets = Vec::new();
+        for &partition in partitions {
+            // The brokers may show the state of a transaction a moment before its records, or after them.
+            let recorded = known.state.as_ref().and_then(|state| state.ends.get(partition as usize));
+            let ends = recorded.into_iter().chain(written.get(partition as usize)).map(|end| end.offset);
+            targets.push((partition, ends.fold(cluster.offsets(name, partition)?.1, i64::max)));
+        }
+        let (mut scratch, change) = (Vec::new(), file.transaction().map_err(fault)?);
+        let mut put = change.prepare("insert or replace into rows values (?1, ?2, ?3, ?4)").map_err(fault)?;
+        let mut delete = change.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
+        reader.read_to(&targets, |record| {
+            let Some(header) = reader::header(record)? else {
+                let taken = || Error::config("another program has written it; capture into a topic of its own");
+                return if known.state.is_some() { Ok(()) } else { Err(taken()) };
+            };
+            let table = topic.table(known, header.table)?;
+            let done = match header.body(record.payload().unwrap_or_default(), &mut scratch)? {
+                Some(body) => put.execute(params![table.name, header.key, header.table.cast_signed(), body]),
+                None => delete.execute(params![table.name, header.key]),
+            };
+            done.map(drop).map_err(fault)
+        })?;
+        drop((put, delete));
+        change.commit().map_err(fault)
+    }
+
+    /// Keeps the file for as long as the index lives, because it will be needed again.
+    pub(super) fn keep(&mut self) {
+        self.used = None;
+    }
+
+    /// Returns the row of `key` in the table `name`.
+    pub(super) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Found>> {
+        let mut query =
+            self.file.prepare_cached("select id, body from rows where name = ?1 and key = ?2").map_err(fault)?;
+        let found = query.query_row(params![name, key], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
+        let Some((id, body)) = found.optional().map_err(fault)? else { return Ok(None) };
+        Ok(Some((id, self.topic.table(&mut self.known, id)?, body)))
+    }
+
+    /// Calls `each` for the rows of the table `name`, in the order of their keys, until it returns false. Begins after
+    /// the key `after`. Returns whether no row is left.
+    pub(super) fn scan(
+        &mut self,
+        name: &str,
+        after: Option<&[u8]>,
+        mut each: impl FnMut(&[u8], Found) -> Result<bool>,
+    ) -> Result<bool> {
+        // The key with a zero byte at its end is the next possible key.
+        let from = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
+        let text = "select key, id, body from rows where name = ?1 and key >= ?2 order by key";
+        let mut query = self.file.prepare_cached(text).map_err(fault)?;
+        let read = |row: &rusqlite::Row<'_>| {
+            Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, i64>(1)?.cast_unsigned(), row.get(2)?))
+        };
+        for row in query.query_map(params![name, from], read).map_err(fault)? {
+            let (key, id, body) = row.map_err(fault)?;
+            if !each(&key, (id, self.topic.table(&mut self.known, id)?, body))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

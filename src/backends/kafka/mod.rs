@@ -1,0 +1,56 @@
+//! Kafka: one pipeline captures a source into a topic, and any number of processes apply the topic.
+//!
+//! The topic is compacted, so it holds the newest record of every key. A second topic, `<topic>.driftless`, holds the
+//! capture's *state*: its claim, its checkpoint, and the end of each partition. One transaction writes both.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings`, `endpoint` | reads the configuration; opens a side |
+//! | `client` | creates the clients of librdkafka, and translates their errors |
+//! | `admin` | creates topics, and finds what is wrong with them |
+//! | `state` | the capture's state, and positions; pure |
+//! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
+//! | `reader`, `topic` | reads partitions up to an offset; reads the newest state |
+//! | `index`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
+//! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
+//! | `source`, `group` | an applier: follows one partition; learns which partitions are its own |
+//!
+//! Decision 0025 says why it is built this way.
+
+mod admin;
+mod client;
+mod convert;
+mod endpoint;
+mod format;
+mod group;
+mod index;
+mod reader;
+mod settings;
+mod sink;
+mod source;
+mod state;
+mod store;
+mod topic;
+mod writer;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::backends::Registration;
+use crate::model::Backend;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("kafka");
+
+pub(super) const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &[],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::Kafka)),
+    // A topic holds raw bodies as their own backend wrote them, so that backend converts them.
+    raw: None,
+    events: None,
+};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

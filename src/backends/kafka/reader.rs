@@ -1,0 +1,179 @@
+//! Reads the committed records of some partitions, and knows when it has passed an offset.
+//!
+//! The offset of the last record cannot tell that. The offsets after it may belong to the markers of transactions, or
+//! to records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
+//! partition". That event proves only that the reader has passed the end which the partition had when the consumer
+//! opened. If that is not enough, the reader opens a new consumer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::error::KafkaError;
+use rdkafka::message::{BorrowedMessage, Headers as _};
+use rdkafka::{Message as _, Offset, TopicPartitionList};
+
+use super::client::{self, Context};
+use super::format::{HEADER, Header};
+use super::topic::Cluster;
+use crate::error::{Error, Result};
+
+/// How long one step of [`Reader::read_to`] waits for a record.
+const STEP: Duration = Duration::from_millis(2);
+/// How long the reader stays at the end of a partition, before it opens a new consumer to pass an offset.
+const DOUBT: Duration = Duration::from_secs(1);
+/// LIMIT: how long the reader waits for a record that must exist.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A partition, and an offset in it.
+pub(super) type Target = (i32, i64);
+
+/// The result of one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The reader has passed on a record.
+    Record,
+    /// No record has arrived, and the reader has passed all targets.
+    Passed,
+    /// No record has arrived yet.
+    Waiting,
+}
+
+struct Cursor {
+    /// The reader has passed all earlier offsets.
+    next: i64,
+    /// The end of the partition when the consumer opened.
+    opened: i64,
+    is_at_end: bool,
+}
+
+/// Reads some partitions of one topic.
+pub(super) struct Reader {
+    cluster: Arc<Cluster>,
+    topic: String,
+    prefetch: usize,
+    consumer: BaseConsumer<Context>,
+    cursors: BTreeMap<i32, Cursor>,
+    /// Since when the reader has got no record, although it has not passed its targets.
+    waits: Option<Instant>,
+}
+
+impl Reader {
+    /// Opens the partitions of `topic` at the offsets `from`. A partition that no longer has its offset is read from
+    /// its beginning. `prefetch` is the number of bytes to read ahead.
+    pub(super) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
+        let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
+        for &(partition, next) in from {
+            let (first, opened) = cluster.offsets(topic, partition)?;
+            let next = next.max(first);
+            cursors.insert(partition, Cursor { next, opened, is_at_end: false });
+            list.add_partition_offset(topic, partition, Offset::Offset(next))
+                .map_err(|_| Error::bug("set an offset"))?;
+        }
+        let (queued, fetched) = ((prefetch >> 10).max(1024).to_string(), (prefetch / 2).max(1 << 20).to_string());
+        let properties = [
+            ("auto.offset.reset", "earliest"),
+            ("enable.partition.eof", "true"),
+            ("enable.auto.offset.store", "false"),
+            ("check.crcs", "true"),
+            ("queued.max.messages.kbytes", &queued),
+            ("fetch.max.bytes", &fetched),
+            ("fetch.queue.backoff.ms", "2"),
+        ];
+        let consumer = cluster.connection.consumer(&cluster.group(), &properties, Context::default())?;
+        consumer.assign(&list).map_err(|error| consumer.context().fault(&cluster.attempt("read", topic), &error))?;
+        Ok(Self { cluster: Arc::clone(cluster), topic: topic.to_owned(), prefetch, consumer, cursors, waits: None })
+    }
+
+    /// Returns whether the reader has passed all offsets before the `targets`.
+    pub(super) fn has_passed(&self, targets: &[Target]) -> bool {
+        targets.iter().all(|(partition, offset)| self.cursors.get(partition).is_none_or(|at| at.next >= *offset))
+    }
+
+    /// Passes records to `each` until the reader has passed the `targets`.
+    pub(super) fn read_to(
+        &mut self,
+        targets: &[Target],
+        mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
+    ) -> Result<()> {
+        while !self.has_passed(targets) {
+            self.step(STEP, targets, &mut each)?;
+        }
+        Ok(())
+    }
+
+    /// Passes the next record to `each`, if one arrives within `wait`. The offsets before `targets` must be committed.
+    ///
+    /// # Errors
+    /// Those of `each`, with the record's offset. Transient, if the reader cannot get to a target.
+    pub(super) fn step(
+        &mut self,
+        wait: Duration,
+        targets: &[Target],
+        mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
+    ) -> Result<Step> {
+        match self.consumer.poll(wait) {
+            Some(Ok(record)) => {
+                let (partition, offset) = (record.partition(), record.offset());
+                let named = || format!("read offset {offset} in partition {partition} of topic {}", self.topic);
+                each(&record).map_err(|error| error.during(named()))?;
+                if let Some(cursor) = self.cursors.get_mut(&partition) {
+                    (cursor.next, cursor.is_at_end) = (offset + 1, false);
+                }
+                self.waits = None;
+                return Ok(Step::Record);
+            }
+            Some(Err(KafkaError::PartitionEOF(partition))) => {
+                if let Some(cursor) = self.cursors.get_mut(&partition) {
+                    (cursor.next, cursor.is_at_end) = (cursor.next.max(cursor.opened), true);
+                }
+            }
+            Some(Err(error))
+                if client::is_refusal(client::code(&error))
+                    || matches!(error, KafkaError::MessageConsumptionFatal(_)) =>
+            {
+                return Err(self.consumer.context().fault(&self.cluster.attempt("read", &self.topic), &error));
+            }
+            // The client retries after all other errors.
+            Some(Err(_)) | None => {}
+        }
+        self.without_record(targets)
+    }
+
+    fn without_record(&mut self, targets: &[Target]) -> Result<Step> {
+        if !self.has_passed(targets) {
+            for position in self.consumer.position().unwrap_or_default().elements() {
+                if let (Some(cursor), Offset::Offset(next)) =
+                    (self.cursors.get_mut(&position.partition()), position.offset())
+                {
+                    cursor.next = cursor.next.max(next);
+                }
+            }
+        }
+        if self.has_passed(targets) {
+            self.waits = None;
+            return Ok(Step::Passed);
+        }
+        let since = *self.waits.get_or_insert_with(Instant::now);
+        if since.elapsed() > PATIENCE {
+            self.waits = None;
+            let attempt = self.cluster.attempt("read", &self.topic);
+            return Err(Error::transient(format!("{attempt}: committed records do not arrive")));
+        }
+        let is_stuck = |(partition, offset): &Target| {
+            self.cursors.get(partition).is_some_and(|at| at.is_at_end && at.next < *offset)
+        };
+        if since.elapsed() > DOUBT && targets.iter().any(is_stuck) {
+            let from: Vec<_> = self.cursors.iter().map(|(partition, at)| (*partition, at.next)).collect();
+            *self = Self { waits: Some(since), ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)? };
+        }
+        Ok(Step::Waiting)
+    }
+}
+
+/// Returns driftless' header of `record`, which is its first; `None` if another program has written the record.
+pub(super) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Header<'r>>> {
+    let first = record.headers().and_then(|headers| headers.try_get(0));
+    first.filter(|header| header.key == HEADER).and_then(|header| header.value).map(Header::decode).transpose()
+}

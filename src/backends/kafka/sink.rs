@@ -1,0 +1,250 @@
+//! The control side of the capture: claims a topic, and reads and removes the stream's record.
+//!
+//! All captures of a topic have the same `transactional.id`. When a new producer takes it, Kafka ends the open
+//! transaction of the previous one, and refuses all its later ones. That is the fence.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Handle;
+
+use super::admin::{self, Admin};
+use super::client::PATIENCE;
+use super::index::Index;
+use super::lock;
+use super::state::{self, Place, State, Stream, TableId};
+use super::topic::Topic;
+use super::writer::{KafkaWriter, Lane, Transactions};
+use crate::convert::columns::Columns;
+use crate::error::{Error, Result};
+use crate::ledger::{self, Takeover};
+use crate::model::{
+    Backend, Claim, Finding, LaneRecord, Layout, Micros, Position, StreamId, StreamMark, StreamRecord, Table,
+};
+use crate::sink::{Limits, Sink, Writer};
+use crate::source::Fut;
+
+/// LIMIT: changes and bytes in one transaction. Each transaction costs three round trips in which nothing is sent.
+const CHANGES: usize = 65_536;
+const BYTES: usize = 32 << 20;
+
+/// What the capture knows about its source. The sink, its store and its writer share it.
+pub(super) struct Catalog {
+    /// The backend of the source.
+    pub(super) backend: Backend,
+    pub(super) layout: Layout,
+    pub(super) columns: Arc<dyn Columns>,
+    /// The source's tables, until a commit has recorded them.
+    pub(super) prepared: Mutex<Option<Vec<Arc<Table>>>>,
+    /// The capture's lag, and the time up to which the topic is complete.
+    pub(super) progress: Mutex<Option<(Duration, Micros)>>,
+}
+
+impl Catalog {
+    /// Returns the id of `table`.
+    pub(super) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
+        match self.layout {
+            Layout::Teleport => Ok(0),
+            Layout::Raw => Ok(state::table_id(&table.name, &self.columns.describe(table)?.signature)),
+        }
+    }
+}
+
+/// Returns the value of [`State::contents`] for a topic in `layout`, whose other side is `backend`.
+pub(super) fn contents(layout: Layout, backend: Backend) -> String {
+    if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
+}
+
+/// A topic that receives a stream.
+#[derive(Clone)]
+pub(super) struct KafkaSink {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: Arc<Index>,
+    pub(super) catalog: Arc<Catalog>,
+    /// Memory budget of the pipeline, in bytes.
+    pub(super) memory: usize,
+}
+
+impl KafkaSink {
+    /// Runs `work`, which blocks, on a thread of its own.
+    fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self, Handle) -> Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let (sink, runtime) = (self.clone(), Handle::current());
+        self.topic.run(move |_| work(&sink, runtime))
+    }
+
+    /// Fails unless `claim` may take the topic. Returns whether the topic for the changes exists. Disturbs no owner.
+    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<bool> {
+        let state = self.topic.read()?.state;
+        if let Some(state) = &state {
+            let ours = contents(self.catalog.layout, self.catalog.backend);
+            let other = state.stream.as_ref().filter(|other| other.name != claim.stream.as_str() && !claim.foreign);
+            let refused = match other {
+                Some(other) => Some(format!("belongs to stream {}; give this pipeline that name, or", other.name)),
+                None => (state.contents != ours).then(|| format!("holds `{}`, not `{ours}`; choose", state.contents)),
+            };
+            if let Some(refused) = refused {
+                return Err(Error::config(format!(
+                    "{claim}: topic {} {refused} another topic",
+                    self.topic.options.topic
+                )));
+            }
+        }
+        let record = state.as_ref().map(|state| state.record(&claim.stream)).transpose()?.flatten();
+        // A claim of this process whose answer was lost may have become visible only now.
+        let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
+        let claim = Claim { seen: own.map(|lane| lane.epoch).or(claim.seen), ..claim.clone() };
+        Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
+        Ok(admin.check(state.as_deref())?.is_some())
+    }
+
+    fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
+        let admin = Admin::new(&self.topic, runtime)?;
+        self.admit(&admin, claim)?;
+        let found = admin.create()?;
+        let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
+        // The previous owner is fenced now, so continue even if it has committed since `admit`.
+        let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let before = state.record(&claim.stream)?;
+        let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
+        lane.epoch += 1;
+        if self.renew(&mut state)? && !lane.checkpoint.is_empty() {
+            lane.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+        }
+        state.stream = Some(Stream {
+            name: claim.stream.to_string(),
+            owner: claim.owner.0.clone(),
+            layout: claim.scope.layout.clone(),
+            extent: claim.scope.extent.clone(),
+            foreign: claim.foreign || before.is_some_and(|before| before.foreign),
+            epoch: lane.epoch,
+            ..Stream::default()
+        });
+        state.advance(lane.number, &lane.checkpoint);
+        transactions.write_state(&state)?;
+        self.index.expect(&state.ends);
+        self.until_visible(&claim.stream, lane.epoch)?;
+        let writer = Lane::new(self.clone(), transactions, state, lane.clone());
+        Ok((lane, Box::new(KafkaWriter::new(writer))))
+    }
+
+    /// Waits until readers see the claim with this epoch. Otherwise the next session could take it for another's.
+    fn until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
+        let begun = Instant::now();
+        while begun.elapsed() < PATIENCE {
+            let record = self.topic.read()?.state.map(|state| state.record(stream)).transpose()?.flatten();
+            if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Err(Error::transient(format!("{}: the claim does not become visible", self.topic.attempt("claim"))))
+    }
+
+    /// Begins a new lineage if `state` is new, or if the topic has lost records. Returns whether it did.
+    fn renew(&self, state: &mut State) -> Result<bool> {
+        let options = &self.topic.options;
+        let offsets =
+            (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
+        let offsets = offsets.collect::<Result<Vec<_>>>()?;
+        let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
+        if state.identity.is_empty() {
+            (state.format, state.identity) = (StreamRecord::FORMAT, new_name());
+            state.contents = contents(self.catalog.layout, self.catalog.backend);
+        } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
+            tracing::warn!(
+                topic = options.topic,
+                "the topic has lost records; driftless writes the missing rows again"
+            );
+        } else {
+            return Ok(false);
+        }
+        let sequence = |index: usize| state.ends.get(index).map_or(0, |end| end.sequence);
+        let ends =
+            offsets.iter().enumerate().map(|(index, (_, next))| Place { sequence: sequence(index), offset: *next });
+        state.ends = ends.collect();
+        (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
+        Ok(true)
+    }
+
+    /// Removes the stream's record. The rest of the state stays, so appliers can still read the topic, and
+    /// their lag grows.
+    fn release(&self, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+        let unclaimed = || match self.topic.read()?.state {
+            Some(state) => state
+                .record(stream)?
+                .map(|now| ledger::refuse_if_claimed(stream, seen, &now).map(|()| state))
+                .transpose(),
+            None => Ok(None),
+        };
+        if unclaimed()?.is_none() {
+            return Ok(());
+        }
+        let transactions = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
+        let Some(state) = unclaimed()? else { return Ok(()) };
+        transactions.write_state(&State { stream: None, ..Arc::unwrap_or_clone(state) })
+    }
+}
+
+impl Sink for KafkaSink {
+    // A commit takes seconds at most, unless the brokers are down. Then no standby can read the record either.
+    crate::without!(attach_source, beat, settle);
+
+    fn limits(&self) -> Limits {
+        Limits { changes: CHANGES, bytes: (self.memory / 8).clamp(64 << 10, BYTES), stage: false, in_flight: 1 }
+    }
+
+    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+        Box::pin(async {
+            let state = self.topic.run(|topic| topic.read()).await?.state;
+            state.map_or(Ok(None), |state| state.record(stream))
+        })
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        let claim = claim.clone();
+        self.run(move |sink, runtime| sink.take(&claim, runtime))
+    }
+
+    /// The next commit records the tables.
+    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
+        // The list is also empty while the source does not answer.
+        if self.catalog.layout == Layout::Raw && !tables.is_empty() {
+            lock(&self.catalog.prepared).replace(tables.to_vec());
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn preflight<'a>(&'a self, claim: &'a Claim, _: &'a [Arc<Table>], _: bool) -> Fut<'a, Vec<Finding>> {
+        let claim = claim.clone();
+        self.run(move |sink, runtime| {
+            let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
+            if sink.admit(&admin, &claim)? {
+                let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
+                return Ok(admin::grown(topic, partitions).into_iter().collect());
+            }
+            let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());
+            Ok(vec![Finding::note(format!("`run` creates topic {name} with {count} partitions, and topic {state}"))])
+        })
+    }
+
+    /// Names the tables that were altered, because the topic has their rows with the old columns.
+    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+        Box::pin(async move {
+            let Some(state) = self.topic.run(|topic| topic.read()).await?.state else { return Ok(Vec::new()) };
+            let mut lost = Vec::new();
+            for table in tables {
+                let id = self.catalog.id(table)?;
+                lost.extend(state.tables.get(&table.name).filter(|known| **known != id).map(|_| table.name.clone()));
+            }
+            Ok(lost)
+        })
+    }
+
+    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+        let (stream, seen) = (stream.clone(), seen.clone());
+        self.run(move |sink, _| sink.release(&stream, &seen))
+    }
+}

@@ -1,0 +1,283 @@
+//! One partition of a topic as a source.
+//!
+//! The head comes from the capture's state. The tail checks the number of each record, so it finds every gap: records
+//! that retention has deleted, and changes or deletes that compaction has removed.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::Message as _;
+use rdkafka::message::BorrowedMessage;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::format::Effect;
+use super::index::Index;
+use super::reader::{self, Reader, Step};
+use super::state::{Place, State, TableId};
+use super::topic::{Known, Topic};
+use super::{admin, client, lock, store};
+use crate::error::{Error, Result};
+use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
+use crate::pool::Pool;
+use crate::source::{Fut, Source, Tail};
+
+/// How long the tail waits for a record before it checks whether it is still wanted.
+const IDLE: Duration = Duration::from_millis(100);
+/// LIMIT: changes in a batch. Each has a mark, which the batch's size in bytes does not count.
+const CHANGES: usize = 4_096;
+
+/// One partition of a topic. All methods block.
+pub(super) struct Partition {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: u16,
+    /// The value of [`State::contents`] that the destination can take.
+    pub(super) contents: String,
+}
+
+impl Partition {
+    /// Reads the capture's state.
+    ///
+    /// # Errors
+    /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
+    pub(super) fn state(&self) -> Result<Arc<State>> {
+        let attempt = || self.topic.attempt("apply");
+        let Some(state) = self.topic.read()?.state else {
+            let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
+            return Err(Error::transient(format!("{}: {what}", attempt())));
+        };
+        admin::refuse_other_partitions(&self.topic, &state)?;
+        if state.contents != self.contents {
+            return Err(Error::config(format!(
+                "{}: it holds `{}`, but this pipeline needs `{}`; use the `layout` of the capture, and for raw data a \
+                 destination of the source's type",
+                attempt(),
+                state.contents,
+                self.contents
+            )));
+        }
+        Ok(state)
+    }
+
+    /// Reads the capture's state, and fails unless the partition has every row. A copy from a part of the rows would
+    /// remove the others from the destination.
+    pub(super) fn whole(&self) -> Result<Arc<State>> {
+        let (state, topic) = (self.state()?, &self.topic);
+        let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
+        let why = match state.is_whole {
+            true if first <= state.starts[usize::from(self.index)] => return Ok(state),
+            true => "it has lost records; driftless waits until the capture has written them again",
+            false => "its capture has not finished copying the source; driftless waits for that",
+        };
+        Err(Error::transient(format!("{}: {why}", topic.attempt("apply"))))
+    }
+
+    fn end(&self, state: &State) -> Checkpoint {
+        [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
+    }
+}
+
+/// Controls one partition as a source.
+pub(super) struct KafkaSource {
+    pub(super) partition: Arc<Partition>,
+    pub(super) index: Arc<Index>,
+    /// Bytes that the tail may read ahead.
+    pub(super) prefetch: usize,
+}
+
+impl Source for KafkaSource {
+    crate::without!(repin, kept, keep, strained);
+
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
+        client::blocking(move || {
+            index.tidy();
+            Ok(partition.end(&*partition.state()?))
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        let partition = Arc::clone(&self.partition);
+        client::blocking(move || Ok(partition.end(&*partition.whole()?)))
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        let (partition, from, prefetch) = (Arc::clone(&self.partition), from.clone(), self.prefetch);
+        Box::pin(async move {
+            let (mut follower, mut reader) =
+                client::blocking(move || Follower::open(partition, &from, prefetch)).await?;
+            let (pool, runtime, (out, batches)) = (pool.clone(), Handle::current(), mpsc::channel(1));
+            let thread = client::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
+            Ok(Box::new(KafkaTail { partition: Arc::clone(&self.partition), batches, thread }) as Box<dyn Tail>)
+        })
+    }
+
+    fn concern(&self) -> Option<String> {
+        let topic = &self.partition.topic;
+        let what =
+            || format!("the capture of topic {} is resyncing, so the topic may lack changes", topic.options.topic);
+        topic.known().state.filter(|state| !state.is_whole).map(|_| what())
+    }
+}
+
+/// Turns the records of a partition into batches. All methods block.
+struct Follower {
+    partition: Arc<Partition>,
+    id: PartitionId,
+    known: Known,
+    /// The names of the tables that the destination is prepared for.
+    prepared: HashSet<String>,
+    /// The place after the last record that was read.
+    place: Place,
+    /// The position after the last batch.
+    sent: Position,
+    /// How many of the next changes the destination already has.
+    skip: u64,
+    /// The table of the last change in the open batch, and its number there.
+    table: Option<(TableId, u16)>,
+    scratch: Vec<u8>,
+    /// Whether the follower has reported a record of another program.
+    has_warned: bool,
+}
+
+impl Follower {
+    fn open(partition: Arc<Partition>, from: &Checkpoint, prefetch: usize) -> Result<(Self, Reader)> {
+        let (topic, state) = (&partition.topic, partition.state()?);
+        let id = state.partition(partition.index);
+        let sent = from.get(&id).clone();
+        let place = Place::of(&sent).ok_or_else(|| replaced(topic))?;
+        let mut known = topic.known();
+        let prepared = store::tables(topic, &mut known)?.iter().map(|table| table.name.clone()).collect();
+        let reader =
+            Reader::open(&topic.cluster, &topic.options.topic, &[(partition.index.into(), place.offset)], prefetch)?;
+        let (skip, scratch) = (sent.ordinal(), Vec::new());
+        Ok((
+            Self { partition, id, known, prepared, place, sent, skip, table: None, scratch, has_warned: false },
+            reader,
+        ))
+    }
+
+    /// Sends batches to `out` until its receiver is gone.
+    fn run(&mut self, reader: &mut Reader, pool: &Pool, runtime: &Handle, out: &mpsc::Sender<Batch>) -> Result<()> {
+        loop {
+            let take = async {
+                tokio::select! {
+                    batch = pool.take() => Some(batch),
+                    () = out.closed() => None,
+                }
+            };
+            let Some(mut batch) = runtime.block_on(take) else { return Ok(()) };
+            batch.begin(&self.id, self.sent.clone(), Steps::Ordinal);
+            self.table = None;
+            while batch.marks().is_empty() && !out.is_closed() {
+                self.wait(reader, &mut batch)?;
+            }
+            let mut step = Ok(Step::Record);
+            while matches!(step, Ok(Step::Record)) && batch.bytes() < pool.batch_bytes() && batch.len() < CHANGES {
+                step = reader.step(Duration::ZERO, &[], |record| self.add(record, &mut batch));
+            }
+            self.sent = batch.upto().clone();
+            if out.blocking_send(batch).is_err() {
+                return Ok(());
+            }
+            step?;
+        }
+    }
+
+    /// Waits a moment for a record, and adds it to `batch`. Fails if the state names records that do not exist.
+    fn wait(&mut self, reader: &mut Reader, batch: &mut Batch) -> Result<()> {
+        let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
+        // The engine asks for the head every second, which keeps this state fresh.
+        let state = topic.known().state;
+        if state.as_ref().is_some_and(|state| state.partition(index) != self.id) {
+            return Err(replaced(&topic));
+        }
+        let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
+        let target = end.filter(|end| end.sequence > self.place.sequence).map(|end| (index.into(), end.offset));
+        match reader.step(IDLE, target.as_slice(), |record| self.add(record, batch))? {
+            Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
+            _ => Ok(()),
+        }
+    }
+
+    fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut Batch) -> Result<()> {
+        let Some(header) = reader::header(record)? else {
+            if !std::mem::replace(&mut self.has_warned, true) {
+                let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+                let what = "skipping records of another program; take away its permission to write to the topic";
+                tracing::warn!(topic, partition, offset, "{what}");
+            }
+            return Ok(());
+        };
+        if header.sequence != self.place.sequence + 1 {
+            return Err(self.removed());
+        }
+        if header.effect != Effect::Tombstone && self.skip > 0 {
+            self.skip -= 1;
+        } else if header.effect != Effect::Tombstone {
+            let table = self.table(header.table, batch)?;
+            match header.body(record.payload().unwrap_or_default(), &mut self.scratch)? {
+                Some(body) => batch.push(Op::Put, header.fresh, table, header.key, body, header.at),
+                None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
+            }
+        }
+        self.place = Place { sequence: header.sequence, offset: record.offset() + 1 };
+        if self.skip == 0 {
+            batch.mark(self.place.position());
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the table `id` in `batch`.
+    fn table(&mut self, id: TableId, batch: &mut Batch) -> Result<u16> {
+        if let Some((_, number)) = self.table.filter(|(last, _)| *last == id) {
+            return Ok(number);
+        }
+        let table = self.partition.topic.table(&mut self.known, id)?;
+        if !self.prepared.contains(&table.name) {
+            return Err(Error::position_lost(format!("the capture has added or dropped table {}", table.name)));
+        }
+        Ok(self.table.insert((id, batch.table(&table))).1)
+    }
+
+    fn removed(&self) -> Error {
+        let next = self.place.sequence + 1;
+        Error::position_lost(format!("Kafka has removed change {next} of the partition before driftless applied it"))
+    }
+}
+
+fn replaced(topic: &Topic) -> Error {
+    Error::position_lost(format!("{}: it has lost records, or was created again", topic.attempt("apply")))
+}
+
+/// Receives the batches of a [`Follower`].
+struct KafkaTail {
+    partition: Arc<Partition>,
+    batches: mpsc::Receiver<Batch>,
+    /// The result of the follower's thread.
+    thread: Fut<'static, ()>,
+}
+
+impl Tail for KafkaTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async {
+            if let Some(batch) = self.batches.recv().await {
+                return Ok(batch);
+            }
+            let ended = (&mut self.thread).await;
+            let again = || Error::bug("follow a topic: the thread that reads it has ended");
+            self.thread = Box::pin(async move { Err(again()) });
+            Err(ended.err().unwrap_or_else(again))
+        })
+    }
+
+    /// Passes the offset to the consumer group, for tools that show a group's lag. driftless never reads it back.
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+        let place = upto.iter().find_map(|(_, position)| Place::of(position));
+        if let (Some(group), Some(place)) = (&*lock(&self.partition.topic.group), place) {
+            group.applied(self.partition.index, place.offset);
+        }
+        Box::pin(async { Ok(()) })
+    }
+}

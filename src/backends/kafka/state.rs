@@ -1,0 +1,209 @@
+//! The capture's state, which every transaction writes into `<topic>.driftless`, and the positions of a topic. Pure.
+//!
+//! The capture numbers the records of each partition without holes. Offsets cannot do that, because transactions leave
+//! holes in them. So a reader that misses a number knows that compaction or retention has removed a record.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::model::{
+    Checkpoint, LaneRecord, Micros, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord, Table,
+    WalkId,
+};
+
+/// The key of the record that holds the [`State`].
+pub(super) const STATE: &str = "state";
+/// The beginning of the key of a record that holds a table. The table's id follows.
+pub(super) const TABLE: &str = "table/";
+
+/// LIMIT: microseconds. A running capture renews [`State::complete`] every three seconds. After this time it counts as
+/// silent. A smaller limit would turn a small difference between two clocks into lag.
+const SILENT: Micros = 10_000_000;
+
+/// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
+pub(super) type TableId = u64;
+
+/// A place in a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Place {
+    /// Number of the last record before this place; 0 if there is none.
+    pub(super) sequence: u64,
+    /// The offset after that record.
+    pub(super) offset: i64,
+}
+
+impl Place {
+    /// Returns the position of this place.
+    pub(super) fn position(self) -> Position {
+        Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
+    }
+
+    /// Returns the place at the boundary of `position`; `None` if no topic has such a position.
+    pub(super) fn of(position: &Position) -> Option<Self> {
+        let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
+        Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
+    }
+}
+
+/// What the capture has written, and which process may continue.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct State {
+    /// Version of this format.
+    pub(super) format: u32,
+    /// The identity of the topic, which the first claim chooses.
+    pub(super) identity: String,
+    /// Changes when the topic has lost records, so that all appliers resync.
+    pub(super) lineage: String,
+    /// `teleport`, or `raw` and the backend of the bodies.
+    pub(super) contents: String,
+    /// The end of each partition.
+    pub(super) ends: Vec<Place>,
+    /// The first offset of each partition when the lineage began. A higher one means that records were deleted.
+    pub(super) starts: Vec<i64>,
+    /// The id of each raw table that the capture covers, by its name.
+    pub(super) tables: BTreeMap<String, TableId>,
+    /// Whether the topic holds every row of the source.
+    pub(super) is_whole: bool,
+    /// The topic has everything that the source had at this time.
+    pub(super) complete: Option<Micros>,
+    /// The capture's lag in milliseconds.
+    pub(super) lag_ms: u64,
+    /// The body of each auth server's newest heartbeat as base64, by its key.
+    pub(super) heartbeats: BTreeMap<String, String>,
+    /// The stream that writes the topic; `None` after `forget`.
+    pub(super) stream: Option<Stream>,
+}
+
+/// The record of the stream that writes a topic. It has one lane.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Stream {
+    pub(super) name: String,
+    pub(super) owner: String,
+    pub(super) layout: String,
+    pub(super) extent: String,
+    pub(super) foreign: bool,
+    pub(super) epoch: u64,
+    pub(super) number: u64,
+    pub(super) checkpoint: BTreeMap<String, String>,
+}
+
+impl State {
+    /// Decodes the value of the record [`STATE`].
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
+        let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
+        if state.format > StreamRecord::FORMAT {
+            return Err(Error::config(
+                "read the state of the topic: a newer driftless has written it; use that version",
+            ));
+        }
+        if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
+    }
+
+    /// Returns the record of `stream`; `None` if another stream or none writes the topic.
+    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+        let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
+        let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
+        let checkpoint = positions.collect::<Result<_>>()?;
+        Ok(Some(StreamRecord {
+            format: self.format,
+            owner: Owner(own.owner.clone()),
+            scope: Scope { layout: own.layout.clone(), extent: own.extent.clone(), lanes: 1 },
+            foreign: own.foreign,
+            lanes: vec![LaneRecord { epoch: own.epoch, number: own.number, beat: 0, checkpoint }],
+        }))
+    }
+
+    /// Records the stream's last commit.
+    pub(super) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
+        let Some(stream) = &mut self.stream else { return };
+        stream.number = number;
+        stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
+        let has = |wanted: fn(StreamMark<'_>) -> bool| {
+            checkpoint.marks().any(|(mark, at)| wanted(mark) && *at == Position::End)
+        };
+        self.is_whole = has(|mark| matches!(mark, StreamMark::Settled(_) | StreamMark::Walk(WalkId::Clone(_))))
+            && !has(|mark| mark == StreamMark::Replaced);
+    }
+
+    /// Returns the name of a partition in checkpoints.
+    pub(super) fn partition(&self, index: u16) -> PartitionId {
+        PartitionId::new(format!("kafka/{}/{index}", self.lineage))
+    }
+
+    /// Returns whether records are gone, other than by compaction. `offsets` are the first and the next offset of a
+    /// partition now.
+    pub(super) fn has_lost(&self, index: usize, (first, next): (i64, i64)) -> bool {
+        self.starts.get(index).is_some_and(|start| first > *start)
+            || self.ends.get(index).is_some_and(|end| next < end.offset)
+    }
+
+    /// Returns how far the topic is behind the capture's source at the time `now`.
+    pub(super) fn delay(&self, now: Micros) -> Duration {
+        let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > SILENT);
+        Duration::from_micros(silence.unwrap_or(0).unsigned_abs()).max(Duration::from_millis(self.lag_ms))
+    }
+}
+
+/// Returns the id of the raw table `name` whose bodies have the layout `signature`.
+pub(super) fn table_id(name: &str, signature: &str) -> TableId {
+    let hash = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, format!("{name}\0{signature}").as_bytes());
+    // Programs that read JSON keep only 53 bits of a number.
+    (hash.as_u64_pair().1 & ((1 << 53) - 1)).max(1)
+}
+
+/// Returns the value of the record that holds `table`.
+pub(super) fn encode_table(table: &Table) -> String {
+    serde_json::json!({ "name": table.name, "shape": STANDARD.encode(&table.shape) }).to_string()
+}
+
+/// Decodes what [`encode_table`] has returned.
+pub(super) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
+    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| broken())?;
+    let shape = value["shape"].as_str().and_then(|shape| STANDARD.decode(shape).ok());
+    let (name, shape) = value["name"].as_str().zip(shape).ok_or_else(broken)?;
+    Ok(Arc::new(Table { name: name.to_owned(), shape }))
+}
+
+fn broken() -> Error {
+    Error::corrupt("read the state of the topic: another program has written to it; capture into a new topic")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_sort_like_places() {
+        let places = [(0, 0), (9, 20), (10, 21), (10_000_000_000, 30_000_000_000)];
+        let places = places.map(|(sequence, offset)| Place { sequence, offset });
+        assert!(places.map(Place::position).is_sorted());
+        assert_eq!(places.map(|place| Place::of(&place.position().plus(3))), places.map(Some));
+        assert_eq!(Place::of(&Position::Start), None);
+    }
+
+    #[test]
+    fn a_topic_is_whole_only_while_the_capture_is_consistent() {
+        let is_whole = |marks: &[StreamMark<'_>]| {
+            let mut state = State { stream: Some(Stream::default()), is_whole: true, ..State::default() };
+            state.advance(1, &marks.iter().map(|mark| (mark.id(), Position::End)).collect());
+            state.is_whole
+        };
+        assert!(is_whole(&[StreamMark::Settled(2)]) && is_whole(&[StreamMark::Walk(WalkId::Clone(1))]));
+        assert!(!is_whole(&[StreamMark::Loaded]) && !is_whole(&[StreamMark::Settled(2), StreamMark::Replaced]));
+    }
+
+    #[test]
+    fn a_silent_capture_adds_its_silence_to_the_lag() {
+        let state = State { complete: Some(1_000_000), lag_ms: 700, ..State::default() };
+        assert_eq!(state.delay(4_000_000), Duration::from_millis(700));
+        assert_eq!(state.delay(61_000_000), Duration::from_secs(60));
+    }
+}

@@ -1,0 +1,211 @@
+//! The current rows of a topic: of one partition for an applier, and of all partitions for the capture.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::index::Index;
+use super::sink::Catalog;
+use super::source::Partition;
+use super::state::TableId;
+use super::topic::{Known, Topic};
+use crate::error::{Error, Result};
+use crate::model::{Batch, Layout, Op, Position, Table};
+use crate::source::Fut;
+use crate::store::{Range, Stamp, Store};
+
+/// The end of the name of a range. Each table is one range, because one file holds all rows.
+const WHOLE: &str = "..";
+
+/// Who reads the rows.
+#[derive(Clone)]
+pub(super) enum Role {
+    /// An applier, which reads one partition.
+    Applier(Arc<Partition>),
+    /// The capture, which compares the topic with its source.
+    Capture(Arc<Catalog>),
+}
+
+/// Reads the rows of a topic.
+pub(super) struct KafkaStore {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: Arc<Index>,
+    pub(super) role: Role,
+}
+
+/// Returns the tables that the capture covers.
+pub(super) fn tables(topic: &Topic, known: &mut Known) -> Result<Vec<Arc<Table>>> {
+    let ids: Vec<TableId> = match (topic.options.layout, &known.state) {
+        (Layout::Teleport, _) => vec![0],
+        (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
+    };
+    ids.into_iter().map(|id| topic.table(known, id)).collect()
+}
+
+impl Role {
+    /// Returns the id that the rows of `table` must have.
+    fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
+        match self {
+            Self::Capture(catalog) => catalog.id(table),
+            Self::Applier(_) if topic.options.layout == Layout::Teleport => Ok(0),
+            Self::Applier(_) => {
+                let known = topic.known();
+                known.tables.iter().find(|(_, known)| *known == table).map(|(id, _)| *id).ok_or_else(|| altered(table))
+            }
+        }
+    }
+
+    /// Fails for an applier unless the topic has every row. A resync would remove the missing ones from the
+    /// destination.
+    fn refuse_incomplete(&self) -> Result<()> {
+        if let Self::Applier(partition) = self { partition.whole().map(drop) } else { Ok(()) }
+    }
+
+    /// Fails for an applier, which has met a row from before or after a change of `table`.
+    fn refuse_other_shape(&self, table: &Table) -> Result<()> {
+        if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
+    }
+}
+
+fn altered(table: &Table) -> Error {
+    Error::transient(format!("read table {}: it was altered, and the capture is writing its rows again", table.name))
+}
+
+impl Store for KafkaStore {
+    // Each read first catches up with the topic.
+    crate::without!(visible, frozen);
+
+    fn begin(&self) -> Fut<'_, ()> {
+        let role = self.role.clone();
+        self.topic.run(move |_| role.refuse_incomplete())
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        let role = self.role.clone();
+        self.topic.run(move |topic| {
+            if let Role::Applier(partition) = role {
+                partition.state()?;
+            }
+            tables(topic, &mut topic.read()?)
+        })
+    }
+
+    /// Makes an applier notice a new raw table.
+    fn stamp(&self, table: &Table) -> Option<Stamp> {
+        let stamp = || Stamp { id: format!("kafka/{}", table.name), fingerprint: String::new(), goes_on: |_, _| true };
+        (self.topic.options.layout == Layout::Raw).then(stamp)
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async {
+            let range = |table: Arc<Table>| Range { name: format!("{}{WHOLE}", table.name), table };
+            Ok(self.tables().await?.into_iter().map(range).collect())
+        })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async move {
+            let gone =
+                || Error::position_lost(format!("continue the copy of {name}: the topic no longer has this table"));
+            self.ranges(1).await?.into_iter().find(|range| range.name == name).ok_or_else(gone)
+        })
+    }
+
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        mut batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
+        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(&range.table));
+        let after = after.boundary().filter(|_| *after != Position::Start).map(<[u8]>::to_vec);
+        self.topic.run(move |topic| {
+            let wanted = role.id(topic, &table)?;
+            let is_done = index.with(|rows| {
+                role.refuse_incomplete()?;
+                rows.scan(&table.name, after.as_deref(), |key, (id, own, body)| {
+                    if id != wanted {
+                        role.refuse_other_shape(&table)?;
+                    }
+                    let number = batch.table(if id == wanted { &table } else { &own });
+                    batch.push(Op::Put, false, number, key, &body, 0);
+                    Ok(batch.bytes() < fill_bytes)
+                })
+            })?;
+            batch.mark(if is_done { Position::End } else { batch.position(batch.len() - 1) });
+            Ok(batch)
+        })
+    }
+
+    /// For the capture, a row from before a change of its table counts as missing. So a resync writes it again.
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
+        let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+        self.topic.run(move |topic| {
+            let wanted = role.id(topic, &table)?;
+            index.with(|rows| {
+                role.refuse_incomplete()?;
+                for key in &keys {
+                    match rows.get(&table.name, key)? {
+                        Some((id, own, body)) if id == wanted => {
+                            let number = batch.table(&own);
+                            batch.push(Op::Put, false, number, key, &body, 0);
+                        }
+                        Some(_) => role.refuse_other_shape(&table)?,
+                        None => {}
+                    }
+                }
+                Ok(())
+            })?;
+            Ok(batch)
+        })
+    }
+}
+
+/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must know those of all
+/// partitions, to tell them from the heartbeats of a cluster that runs on its destination.
+pub(super) struct Heartbeats(pub(super) Arc<Topic>);
+
+impl Heartbeats {
+    /// Fills `batch` with the heartbeats whose key `is_wanted`.
+    async fn read(&self, table: &Arc<Table>, mut batch: Batch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Batch> {
+        let (state, number) = (self.0.run(|topic| topic.read()).await?.state, batch.table(table));
+        for (key, body) in state.iter().flat_map(|state| &state.heartbeats).filter(|(key, _)| is_wanted(key.as_bytes()))
+        {
+            let body =
+                STANDARD.decode(body).map_err(|_| Error::corrupt("read a heartbeat in the state of the topic"))?;
+            batch.push(Op::Put, false, number, key.as_bytes(), &body, 0);
+        }
+        Ok(batch)
+    }
+}
+
+impl Store for Heartbeats {
+    crate::without!(begin, stamp, visible, frozen);
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async { Ok(vec![Arc::default()]) })
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async { Ok(vec![self.range(WHOLE).await?]) })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, _: usize) -> Fut<'a, Batch> {
+        Box::pin(async {
+            let mut page = self.read(&range.table, batch, |key| Position::at(key) > *after).await?;
+            page.mark(Position::End);
+            Ok(page)
+        })
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(self.read(table, batch, |key| keys.contains(&key)))
+    }
+}

@@ -1,0 +1,235 @@
+//! A topic and its cluster, as all streams of a pipeline share them. Reads the newest state of the capture.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use rdkafka::Message as _;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+
+use super::client::{self, Connection, Context, PATIENCE};
+use super::format::Format;
+use super::group::Group;
+use super::lock;
+use super::reader::Reader;
+use super::state::{self, State, TableId};
+use crate::error::{Error, Fault, Result};
+use crate::model::{Layout, Table};
+use crate::source::Fut;
+
+/// How long a failed read of the state also answers later requests. Otherwise each stream would wait for its own
+/// timeout.
+const FAILED_FOR: Duration = Duration::from_secs(1);
+
+/// The settings of a topic.
+#[derive(Debug)]
+pub(super) struct Options {
+    pub(super) connection: Connection,
+    pub(super) topic: String,
+    pub(super) layout: Layout,
+    pub(super) partitions: u16,
+    /// `None`: three, or as many as there are brokers.
+    pub(super) replication_factor: Option<i32>,
+    pub(super) format: Format,
+    pub(super) compression: &'static str,
+    /// `None`: a name made from the topic, the pipeline and its destination.
+    pub(super) group: Option<String>,
+}
+
+/// Asks the brokers about topics. All methods block.
+pub(super) struct Cluster {
+    pub(super) connection: Connection,
+    /// The name of the consumer group, and the client that asks. That client reads no records, because a question would
+    /// have to wait behind its request for them.
+    probe: OnceLock<(String, BaseConsumer<Context>)>,
+}
+
+impl Cluster {
+    /// Returns the name of the consumer group.
+    pub(super) fn group(&self) -> String {
+        self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
+    }
+
+    /// Returns the beginning of an error message about `topic`.
+    pub(super) fn attempt(&self, verb: &str, topic: &str) -> String {
+        format!("{verb} topic {topic} at {}", self.connection.brokers)
+    }
+
+    fn ask<T>(&self, topic: &str, ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>) -> Result<T> {
+        let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("ask Kafka: the topic was not opened"))?;
+        let answer = ask(probe);
+        // Take the events that have arrived. They may tell why the question failed.
+        let wait = Duration::from_millis(if answer.is_ok() { 0 } else { 20 });
+        while probe.poll(wait).is_some() {}
+        if answer.is_ok() {
+            probe.context().forget();
+        }
+        answer.map_err(|error| probe.context().fault(&self.attempt("reach", topic), &error))
+    }
+
+    /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
+    pub(super) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
+        let metadata = self.ask(topic, |probe| probe.fetch_metadata(Some(topic), PATIENCE))?;
+        let found = metadata.topics().first();
+        match found.and_then(|found| found.error()).map(Code::from) {
+            None => Ok((metadata.brokers().len(), found.map(|found| found.partitions().len()))),
+            Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => Ok((metadata.brokers().len(), None)),
+            Some(code) => Err(client::of_code(&self.attempt("reach", topic), code, &code.to_string())),
+        }
+    }
+
+    /// Returns the first offset of a partition, and the offset before which all transactions have ended.
+    pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
+        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, PATIENCE))
+    }
+}
+
+/// What `<topic>.driftless` holds.
+#[derive(Clone, Default)]
+pub(super) struct Known {
+    /// `None` if no capture has claimed the topic.
+    pub(super) state: Option<Arc<State>>,
+    /// All raw tables that records of the topic may belong to.
+    pub(super) tables: Arc<HashMap<TableId, Arc<Table>>>,
+}
+
+#[derive(Default)]
+struct StateReader {
+    reader: Option<Reader>,
+    known: Known,
+    /// Until when the result of the last read answers a request, and the read's error if it failed.
+    last: Option<(Instant, Option<(Fault, String)>)>,
+}
+
+/// A topic.
+pub(super) struct Topic {
+    pub(super) options: Options,
+    pub(super) cluster: Arc<Cluster>,
+    /// This process's membership in the consumer group, once a stream has joined.
+    pub(super) group: Mutex<Option<Arc<Group>>>,
+    reading: Mutex<StateReader>,
+    known: Mutex<Known>,
+}
+
+impl std::fmt::Debug for Topic {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.options.fmt(f)
+    }
+}
+
+impl Topic {
+    /// Creates the topic. Connects to nothing.
+    pub(super) fn new(options: Options) -> Self {
+        let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
+        Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), known: Mutex::default() }
+    }
+
+    /// Creates the client, which connects at the first question. `pipeline` names the pipeline and its destination.
+    ///
+    /// # Errors
+    /// Config, for example if a certificate cannot be read.
+    pub(super) fn open(&self, pipeline: &str) -> Result<()> {
+        if self.cluster.probe.get().is_none() {
+            let Options { group, topic, connection, .. } = &self.options;
+            let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
+            // A client with a group would look for the group's coordinator at once.
+            let probe = connection.client(&[("isolation.level", "read_committed")], Context::default())?;
+            self.cluster.probe.get_or_init(|| (group, probe));
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the topic that holds the capture's state.
+    pub(super) fn state_topic(&self) -> String {
+        format!("{}.driftless", self.options.topic)
+    }
+
+    /// Returns the beginning of an error message about this topic.
+    pub(super) fn attempt(&self, verb: &str) -> String {
+        self.cluster.attempt(verb, &self.options.topic)
+    }
+
+    /// Returns the result of the last successful [`Topic::read`].
+    pub(super) fn known(&self) -> Known {
+        lock(&self.known).clone()
+    }
+
+    /// Runs `work`, which blocks, on a thread of its own.
+    pub(super) fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) -> Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let topic = Arc::clone(self);
+        client::blocking(move || work(&topic))
+    }
+
+    /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
+    pub(super) fn read(&self) -> Result<Known> {
+        let asked = Instant::now();
+        let mut reading = lock(&self.reading);
+        if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
+            let begun = Instant::now();
+            reading.last = Some(match self.catch_up(&mut reading) {
+                Ok(()) => {
+                    lock(&self.known).clone_from(&reading.known);
+                    (begun, None)
+                }
+                Err(error) => {
+                    reading.reader = None;
+                    (Instant::now() + FAILED_FOR, Some((error.fault(), error.to_string())))
+                }
+            });
+        }
+        match &reading.last {
+            Some((_, Some((fault, what)))) => Err(Error::new(*fault, what)),
+            _ => Ok(reading.known.clone()),
+        }
+    }
+
+    fn catch_up(&self, reading: &mut StateReader) -> Result<()> {
+        let name = self.state_topic();
+        let StateReader { reader: open, known, .. } = reading;
+        if open.is_none() {
+            *known = Known::default();
+            if self.cluster.describe(&name)?.1.is_none() {
+                return Ok(());
+            }
+            *open = Some(Reader::open(&self.cluster, &name, &[(0, 0)], 0)?);
+        }
+        let Some(reader) = open else { return Ok(()) };
+        let (_, end) = self.cluster.offsets(&name, 0)?;
+        if reader.has_passed(&[(0, end + 1)]) && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)]) {
+            return Err(Error::transient(format!("{}: it has lost records", self.cluster.attempt("read", &name))));
+        }
+        // Decode only the last state: there may be thousands that compaction has not removed yet.
+        let mut newest = Vec::new();
+        reader.read_to(&[(0, end)], |record| {
+            let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
+            let value = record.payload().unwrap_or_default();
+            if key == state::STATE {
+                value.clone_into(&mut newest);
+            } else if let Some(id) = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok()) {
+                Arc::make_mut(&mut known.tables).insert(id, state::decode_table(value)?);
+            }
+            Ok(())
+        })?;
+        if !newest.is_empty() {
+            known.state = Some(Arc::new(State::decode(&newest).map_err(|error| error.during(self.attempt("open")))?));
+        }
+        Ok(())
+    }
+
+    /// Returns the table with this id. Reads the state again if the table is new. Blocks.
+    pub(super) fn table(&self, known: &mut Known, id: TableId) -> Result<Arc<Table>> {
+        static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
+        if id == 0 {
+            return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));
+        }
+        if !known.tables.contains_key(&id) {
+            *known = self.read()?;
+        }
+        // The brokers may show the records of a transaction a moment before its state.
+        known.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not described its table"))
+    }
+}

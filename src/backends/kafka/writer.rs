@@ -1,0 +1,405 @@
+//! Writes each commit of the capture as one transaction of Kafka: first the changes, then the state.
+//!
+//! The topic gets only whole rows and deletes of single keys. So compaction loses nothing, and no partition depends on
+//! another. The writer completes a patch from the topic's own rows, and turns a clear into one delete for each key.
+//!
+//! After any error the writer is unusable. The next claim makes Kafka end the open transaction, and then reads from the
+//! state whether it was committed.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::message::{self, DeliveryResult, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
+use rdkafka::{ClientContext, Message as _};
+
+use super::client::{self, Context};
+use super::format::{Effect, Encoder, Format, HEADER, Header};
+use super::sink::KafkaSink;
+use super::state::{self, State, TableId};
+use super::topic::Topic;
+use super::{admin, convert, lock};
+use crate::error::{Error, Fault, Result};
+use crate::ledger::CommitState;
+use crate::model::{Changes, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, StreamMark, Table, shown};
+use crate::sink::Writer;
+use crate::source::Fut;
+
+/// LIMIT: how long Kafka may take to accept a record or to end a transaction.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
+const TRANSACTION: Duration = Duration::from_secs(600);
+/// How long the writer waits for answers before it checks whether all have arrived.
+const STEP: Duration = Duration::from_micros(500);
+/// How often the writer checks whether the topic has lost records or got more partitions.
+const INSPECT_EVERY: Duration = Duration::from_secs(10);
+/// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
+const OVERHEAD: usize = 256;
+
+/// The prefix of the keys under which auth servers write their heartbeats.
+const AUTH_SERVERS: &[u8] = b"/authservers/";
+/// LIMIT: heartbeats in the state. A cluster has a few auth servers, but each new one has a new name.
+const HEARTBEATS: usize = 32;
+
+/// Collects the answers to the records of a transaction.
+#[derive(Default)]
+struct Answers {
+    context: Context,
+    /// The offset after the last accepted record of each partition, or the first error.
+    ends: Mutex<(HashMap<i32, i64>, Option<KafkaError>)>,
+}
+
+impl ClientContext for Answers {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        self.context.log(level, facility, message);
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        self.context.error(error, reason);
+    }
+}
+
+impl ProducerContext for Answers {
+    type DeliveryOpaque = ();
+
+    fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
+        let (ends, failed) = &mut *lock(&self.ends);
+        match answer {
+            Ok(record) => drop(ends.insert(record.partition(), record.offset() + 1)),
+            Err((error, _)) => drop(failed.get_or_insert_with(|| error.clone())),
+        }
+    }
+}
+
+/// The producer that owns the `transactional.id` of a topic. All methods block.
+pub(super) struct Transactions {
+    topic: Arc<Topic>,
+    producer: BaseProducer<Answers>,
+    /// The topic's `max.message.bytes`.
+    max_record: usize,
+}
+
+impl Transactions {
+    /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
+    pub(super) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<Self> {
+        let options = &topic.options;
+        let properties = [
+            ("transactional.id", format!("driftless.{}", options.topic)),
+            ("transaction.timeout.ms", TRANSACTION.as_millis().to_string()),
+            ("message.timeout.ms", PATIENCE.as_millis().to_string()),
+            ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
+            ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
+            ("compression.type", options.compression.into()),
+            // Batches grow by themselves while the broker is busy. A pause would delay each transaction twice.
+            ("linger.ms", "0".into()),
+            // The coordinator asks for a retry while it still ends the previous transaction.
+            ("retry.backoff.ms", "5".into()),
+        ];
+        let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let producer = options.connection.client(&properties, Answers::default())?;
+        let begun = Self { topic: Arc::clone(topic), producer, max_record };
+        begun.producer.init_transactions(PATIENCE).map_err(|error| begun.fault(&error))?;
+        Ok(begun)
+    }
+
+    fn fault(&self, error: &KafkaError) -> Error {
+        self.producer.poll(STEP);
+        self.producer.context().context.fault(&self.topic.attempt("write to"), error)
+    }
+
+    /// Writes `state` in a transaction of its own.
+    pub(super) fn write_state(&self, state: &State) -> Result<()> {
+        self.producer.begin_transaction().map_err(|error| self.fault(&error))?;
+        self.commit(state)
+    }
+
+    fn send(&self, mut record: BaseRecord<'_, [u8], [u8]>) -> Result<()> {
+        loop {
+            match self.producer.send(record) {
+                Ok(()) => return Ok(()),
+                // The queue gets room when Kafka answers, or when its records time out.
+                Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
+                Err((error, _)) => {
+                    return Err(self.fault(&lock(&self.producer.context().ends).1.take().unwrap_or(error)));
+                }
+            }
+            self.producer.poll(STEP);
+        }
+    }
+
+    /// Sends a record to the topic of the state.
+    fn send_own(&self, key: &str, value: &[u8]) -> Result<()> {
+        self.send(BaseRecord::to(&self.topic.state_topic()).partition(0).key(key.as_bytes()).payload(value))
+    }
+
+    /// Waits until Kafka has accepted all records. Returns the offset after the last one in each partition. The
+    /// client's own `flush` would always take 100 ms.
+    fn flush(&self) -> Result<HashMap<i32, i64>> {
+        while self.producer.in_flight_count() > 0 {
+            self.producer.poll(STEP);
+        }
+        let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().ends));
+        failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
+    }
+
+    /// Adds `state` to the open transaction, and commits it.
+    fn commit(&self, state: &State) -> Result<()> {
+        let value = serde_json::to_vec(state).map_err(|_| Error::bug("encode the state of the topic"))?;
+        self.send_own(state::STATE, &value)?;
+        self.flush()?;
+        self.producer.commit_transaction(PATIENCE).map_err(|error| self.fault(&error))
+    }
+}
+
+/// Writes the commits of the capture. All methods block.
+pub(super) struct Lane {
+    sink: KafkaSink,
+    transactions: Transactions,
+    state: State,
+    record: LaneRecord,
+    /// The encoder of each table that this lane has written, by the table's name.
+    encoders: HashMap<String, (Arc<Table>, TableId, Arc<Encoder>)>,
+    /// The tables that the open transaction adds to the topic of the state.
+    new_tables: Vec<(TableId, Arc<Table>)>,
+    /// The key, the value and the header of the record that is being written.
+    buffers: [Vec<u8>; 3],
+    /// When the lane has last inspected the topic, and how many partitions it found.
+    inspected: Option<(Instant, usize)>,
+    /// Why the stream must start again before the next commit.
+    restart: Option<String>,
+}
+
+impl Lane {
+    pub(super) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
+        let (encoders, new_tables, buffers) = Default::default();
+        Self { sink, transactions, state, record, encoders, new_tables, buffers, inspected: None, restart: None }
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<()> {
+        if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed {
+            return Ok(());
+        }
+        if let Some(why) = &self.restart {
+            return Err(Error::new(Fault::StageLost, why));
+        }
+        self.write(commit).map_err(|error| {
+            if error.fault() == Fault::Rejected {
+                // End the transaction now. While it is open, consumers wait for it.
+                drop(self.transactions.flush());
+                drop(self.transactions.producer.abort_transaction(PATIENCE));
+            }
+            self.restart = Some(error.to_string());
+            // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
+            // process has claimed the stream.
+            if error.fault().passes() { Error::new(Fault::StageLost, error.to_string()) } else { error }
+        })
+    }
+
+    fn write(&mut self, commit: &Commit) -> Result<()> {
+        self.inspect()?;
+        self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        self.record.checkpoint.merge(&commit.upto);
+        self.note_tables()?;
+        self.transactions.producer.begin_transaction().map_err(|error| self.transactions.fault(&error))?;
+        self.write_changes(&commit.changes)?;
+        for (partition, offset) in self.transactions.flush()? {
+            if let Some(end) = self.state.ends.get_mut(partition as usize) {
+                end.offset = offset;
+            }
+        }
+        for (id, table) in std::mem::take(&mut self.new_tables) {
+            self.transactions.send_own(&format!("{}{id}", state::TABLE), state::encode_table(&table).as_bytes())?;
+        }
+        if let Some((lag, complete)) = *lock(&self.sink.catalog.progress) {
+            (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
+        }
+        self.state.advance(commit.number, &self.record.checkpoint);
+        self.transactions.commit(&self.state)?;
+        self.record.number = commit.number;
+        self.sink.index.expect(&self.state.ends);
+        Ok(())
+    }
+
+    /// Fails if the topic has lost records, so that the next claim repairs it. Warns of new partitions.
+    fn inspect(&mut self) -> Result<()> {
+        if self.inspected.is_some_and(|(last, _)| last.elapsed() < INSPECT_EVERY) {
+            return Ok(());
+        }
+        self.sink.index.tidy();
+        let topic = &self.sink.topic;
+        let lost = || Error::transient(format!("{}: it has lost records", topic.attempt("write to")));
+        let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
+        for (index, start) in self.state.starts.iter().enumerate() {
+            // Do not compare the end: the brokers may not show the last transaction yet.
+            if topic.cluster.offsets(&topic.options.topic, index as i32)?.0 > *start {
+                return Err(lost());
+            }
+        }
+        let before = self.inspected.replace((Instant::now(), partitions));
+        if let Some(grown) = admin::grown(topic, partitions).filter(|_| before.is_none_or(|(_, had)| had != partitions))
+        {
+            tracing::warn!(mend = grown.mend, "{}", grown.what);
+        }
+        Ok(())
+    }
+
+    /// Records the tables that the sink was prepared for.
+    fn note_tables(&mut self) -> Result<()> {
+        let Some(tables) = lock(&self.sink.catalog.prepared).take() else { return Ok(()) };
+        let known = self.sink.topic.known().tables;
+        self.state.tables.clear();
+        for table in tables {
+            let id = self.sink.catalog.id(&table)?;
+            self.state.tables.insert(table.name.clone(), id);
+            self.new_tables.extend((known.get(&id) != Some(&table)).then_some((id, table)));
+        }
+        Ok(())
+    }
+
+    fn write_changes(&mut self, changes: &Changes) -> Result<()> {
+        let (now, index) = (jiff::Timestamp::now().as_microsecond(), Arc::clone(&self.sink.index));
+        if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
+            return changes.iter().try_for_each(|row| self.write_row(row, now));
+        }
+        // The index shows the topic as it was before this transaction.
+        index.with(|rows| {
+            for row in changes.iter() {
+                match row.op {
+                    Op::Put | Op::Delete => self.write_row(row, now)?,
+                    Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
+                        // A table without a name has only one layout, and the row's own table describes it.
+                        let table = if table.name.is_empty() { row.table } else { &table };
+                        self.write_row(Row { op: Op::Delete, table, key, ..row }, now).map(|()| true)
+                    })?),
+                    Op::Patch => {
+                        rows.keep();
+                        let (key, mut body) = (row.from.unwrap_or(row.key), Vec::new());
+                        let is_whole = match rows.get(&row.table.name, key)? {
+                            Some((_, table, older)) => {
+                                let older = Row { op: Op::Put, table: &table, key, body: &older, ..row };
+                                self.sink.catalog.columns.fill(older, row, &mut body)?
+                            }
+                            None => false,
+                        };
+                        if is_whole {
+                            self.write_row(Row { op: Op::Put, body: &body, ..row }, now)?;
+                        } else {
+                            self.resync(&format!(
+                                "lacks the values that a change of {} left out",
+                                shown(&row.table.name, key)
+                            ));
+                        }
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Makes the stream resync after this commit. `why` is a sentence about the topic, without its subject.
+    fn resync(&mut self, why: &str) {
+        self.record.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+        self.restart =
+            Some(format!("{}: it {why}; a resync writes the rows again", self.sink.topic.attempt("write to")));
+    }
+
+    /// Returns the id and the encoder of `table`.
+    fn encoder(&mut self, table: &Arc<Table>) -> Result<(TableId, Arc<Encoder>)> {
+        if let Some((_, id, encoder)) = self.encoders.get(&table.name).filter(|known| Arc::ptr_eq(&known.0, table)) {
+            return Ok((*id, Arc::clone(encoder)));
+        }
+        let (catalog, topic) = (Arc::clone(&self.sink.catalog), Arc::clone(&self.sink.topic));
+        let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Teleport);
+        if !is_item && self.state.tables.get(&table.name) != Some(&id) {
+            self.new_tables.push((id, Arc::clone(table)));
+            if self.state.tables.insert(table.name.clone(), id).is_some() {
+                self.resync(&format!("has the rows of table {} with other columns", table.name));
+            }
+        }
+        let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, topic.options.topic.as_str()));
+        let described = columns.describe(table)?;
+        let encoder = Arc::new(Encoder::new(topic.options.format, columns, &described, is_item, names));
+        self.encoders.insert(table.name.clone(), (Arc::clone(table), id, Arc::clone(&encoder)));
+        Ok((id, encoder))
+    }
+
+    /// Sends the records for a put or a delete.
+    fn write_row(&mut self, row: Row<'_>, now: Micros) -> Result<()> {
+        let (table, encoder) = self.encoder(row.table)?;
+        let [key, value, _] = &mut self.buffers;
+        let effect = encoder.encode(row, now, key, value)?;
+        let header = Header { sequence: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
+        let is_binary = self.sink.topic.options.format == Format::Binary;
+        self.send(row, header, row.op == Op::Put || !is_binary)?;
+        if row.op == Op::Delete && !is_binary {
+            self.send(row, Header { effect: Effect::Tombstone, ..header }, false)?;
+        }
+        if table == 0 && row.op == Op::Put && row.key.starts_with(AUTH_SERVERS) {
+            self.note_heartbeat(row);
+        }
+        Ok(())
+    }
+
+    /// Sends the record in the buffers, with the next number of its partition.
+    fn send(&mut self, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
+        let options = &self.sink.topic.options;
+        let partition = Slice::of(&row.table.name, row.key, options.partitions).index;
+        let end = &mut self.state.ends[usize::from(partition)];
+        end.sequence += 1;
+        let [key, value, own] = &mut self.buffers;
+        Header { sequence: end.sequence, ..header }.encode(own)?;
+        let (size, limit) = (key.len() + value.len() + own.len() + OVERHEAD, self.transactions.max_record);
+        if size > limit {
+            return Err(Error::rejected(format!(
+                "write {} to topic {}: its record has {size} bytes, but the topic takes only {limit}; raise the topic's \
+                 `max.message.bytes`, or leave the key out",
+                shown(&row.table.name, row.key),
+                options.topic
+            )));
+        }
+        let mut headers =
+            OwnedHeaders::new_with_capacity(2).insert(message::Header { key: HEADER, value: Some(&own[..]) });
+        if options.format != Format::Binary {
+            let name = message::Header { key: "__debezium.context.connectorLogicalName", value: Some(&options.topic) };
+            headers = headers.insert(name);
+        }
+        let record = BaseRecord::to(&options.topic).partition(partition.into()).key(&key[..]).headers(headers);
+        self.transactions.send(if has_value { record.payload(&value[..]) } else { record })
+    }
+
+    /// Lists a heartbeat in the state. It stays after its delete, because a destination may still have it.
+    fn note_heartbeat(&mut self, row: Row<'_>) {
+        let all = &mut self.state.heartbeats;
+        all.insert(String::from_utf8_lossy(row.key).into_owned(), STANDARD.encode(row.body));
+        if all.len() > HEARTBEATS {
+            let expires = |body: &String| convert::item(&STANDARD.decode(body).ok()?).ok()?.expires;
+            let oldest = all.iter().min_by_key(|(_, body)| expires(body)).map(|(key, _)| key.clone());
+            all.retain(|key, _| Some(key) != oldest.as_ref());
+        }
+    }
+}
+
+/// Runs the commits of a [`Lane`] on threads of their own.
+pub(super) struct KafkaWriter(Arc<Mutex<Lane>>);
+
+impl KafkaWriter {
+    pub(super) fn new(lane: Lane) -> Self {
+        Self(Arc::new(Mutex::new(lane)))
+    }
+}
+
+impl Writer for KafkaWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+        Box::pin(async { Err(Error::bug("stage changes: a topic takes only whole commits")) })
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        let lane = Arc::clone(&self.0);
+        client::blocking(move || lock(&lane).commit(&commit))
+    }
+}

@@ -1,0 +1,111 @@
+//! Runs the stream of one slice whenever the consumer group assigns the slice to this process.
+//!
+//! The group only distributes the work. The claim in the destination decides who may write, so two processes that both
+//! believe that they have a slice do no harm.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::backends::endpoint::Log;
+use crate::commands::stopping;
+use crate::engine::report;
+use crate::engine::status::{Shared, State, Status};
+use crate::error::{Fault, Result};
+use crate::model::Assignment;
+
+/// LIMIT: pause after another process has claimed the stream. A process that was suspended learns within this time that
+/// it has lost its slices.
+const AFTER_FENCE: Duration = Duration::from_secs(3);
+
+/// One stream's part in the consumer group.
+pub(super) struct Member<'a> {
+    log: &'a dyn Log,
+    assignment: watch::Receiver<Assignment>,
+    status: &'a Shared,
+    stop: watch::Receiver<bool>,
+}
+
+impl<'a> Member<'a> {
+    /// Joins the group.
+    pub(super) fn join(log: &'a dyn Log, status: &'a Shared, stop: watch::Receiver<bool>) -> Result<Self> {
+        Ok(Self { log, assignment: log.join()?, status, stop })
+    }
+
+    /// Waits until the slice is assigned to this process. Returns false if the process stops or has left the group.
+    pub(super) async fn wait(&mut self) -> bool {
+        loop {
+            let assignment = self.assignment.borrow_and_update().clone();
+            match assignment {
+                _ if *self.stop.borrow() => return false,
+                Assignment::Left => return false,
+                Assignment::Ours => {
+                    self.show(State::Stopped, "the consumer group has assigned this partition to this process", false);
+                    return true;
+                }
+                Assignment::Theirs => self.show(State::Standby, "another process applies this partition", true),
+                Assignment::Unknown(why) => self.show(State::Stopped, &why, false),
+            }
+            tokio::select! {
+                () = stopping(&mut self.stop) => return false,
+                changed = self.assignment.changed() => if changed.is_err() { return false },
+            }
+        }
+    }
+
+    /// Runs `stream`. Sets `halt` when the process stops or loses the slice.
+    ///
+    /// # Errors
+    /// Those of the stream, except that another process has claimed it.
+    pub(super) async fn run(
+        &mut self,
+        halt: watch::Sender<bool>,
+        stream: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let mut stream = std::pin::pin!(stream);
+        let is_lost = |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
+        let ended = tokio::select! {
+            ended = &mut stream => Some(ended),
+            () = stopping(&mut self.stop) => None,
+            _ = self.assignment.wait_for(is_lost) => None,
+        };
+        halt.send_replace(true);
+        let ended = match ended {
+            Some(ended) => ended,
+            None => stream.await,
+        };
+        match ended {
+            Err(error) if error.fault() == Fault::Fenced => {
+                tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
+                self.show(State::Standby, "another process has taken over this partition", true);
+                drop(tokio::time::timeout(AFTER_FENCE, stopping(&mut self.stop)).await);
+                Ok(())
+            }
+            ended => ended,
+        }
+    }
+
+    /// Leaves the group. This also ends the siblings: otherwise the group would leave a failed slice with this process.
+    pub(super) async fn leave(self, has_failed: bool) {
+        if has_failed {
+            tracing::warn!(
+                stream = self.status.get().name,
+                "giving up all partitions of the topic, because this one failed"
+            );
+        }
+        drop(self.log.leave().await);
+    }
+
+    /// Shows a stream that does not run. Keeps only the counters: other processes move the stream on in the meantime.
+    fn show(&self, state: State, reason: &str, is_elsewhere: bool) {
+        self.status.forget_lag();
+        let status = self.status.update(|status| {
+            let Status { changes, gaps, repaired, left_out, .. } = *status;
+            let (name, reason) = (status.name.clone(), reason.to_owned());
+            *status =
+                Status { name, state, reason, is_elsewhere, changes, gaps, repaired, left_out, ..Status::default() };
+            status.clone()
+        });
+        report::status(&report::Gauges::new(&status.name), &status);
+    }
+}

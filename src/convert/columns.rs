@@ -1,0 +1,121 @@
+//! The contract that shows rows as named columns with JSON values, for programs that cannot read a backend's bodies.
+//!
+//! Types and values follow Debezium's connectors, with `decimal.handling.mode=string` and
+//! `time.precision.mode=adaptive_time_microseconds`.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use crate::error::{Error, Result};
+use crate::model::{Item, Row, Table};
+
+/// The type of a column's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Type {
+    /// `true` or `false`.
+    Boolean,
+    /// A whole number of 16 bits.
+    Int16,
+    /// A whole number of 32 bits.
+    Int32,
+    /// A whole number of 64 bits.
+    Int64,
+    /// A floating-point number of 32 bits.
+    Float,
+    /// A floating-point number of 64 bits.
+    Double,
+    /// Any text.
+    Text,
+    /// Bytes, as base64.
+    Bytes,
+    /// A JSON document, as text.
+    Json,
+    /// A UUID, as text.
+    Uuid,
+    /// Days since 1970.
+    Date,
+    /// Microseconds since midnight.
+    Time,
+    /// Microseconds since 1970, without a time zone.
+    Timestamp,
+    /// A time in UTC, as text in ISO 8601.
+    ZonedTimestamp,
+    /// A list of values of one type.
+    List(&'static Type),
+}
+
+/// The columns of a table.
+#[derive(Clone, Debug, Default)]
+pub struct Description {
+    /// The table's schema; empty if the backend has none.
+    pub schema: String,
+    /// The table's name within its schema; empty in key-value layouts.
+    pub name: String,
+    /// The name and the type of each column.
+    pub columns: Vec<(String, Type)>,
+    /// The columns of the key, as indices into `columns`.
+    pub key: Vec<usize>,
+    /// A text that changes whenever the bodies of the table get another layout.
+    pub signature: String,
+}
+
+/// Reads the rows of one backend as columns.
+pub trait Columns: Send + Sync {
+    /// Returns the columns of `table`.
+    fn describe(&self, table: &Arc<Table>) -> Result<Description>;
+
+    /// Returns the values of the key's columns. Two different keys never give the same values.
+    fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>>;
+
+    /// Returns the values of all columns of the put `row`.
+    fn values(&self, row: Row<'_>) -> Result<Vec<Value>>;
+
+    /// Fills the holes of `patch`, see [`super::Converter::fill`].
+    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool>;
+}
+
+/// Returns the value of a column of [`Type::Bytes`].
+pub fn bytes(bytes: &[u8]) -> Value {
+    STANDARD.encode(bytes).into()
+}
+
+/// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 become `base64:` and their base64. So does
+/// a text with this beginning, which keeps different bytes apart.
+pub fn text(bytes: &[u8]) -> Value {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.starts_with("base64:") => text.into(),
+        _ => format!("base64:{}", STANDARD.encode(bytes)).into(),
+    }
+}
+
+/// Shows key-value items in the columns `key`, `value`, `expires` and `revision`. Holds the function that decodes a
+/// body.
+pub struct ItemColumns(pub fn(&[u8]) -> Result<Item>);
+
+impl Columns for ItemColumns {
+    fn describe(&self, _: &Arc<Table>) -> Result<Description> {
+        let columns =
+            [("key", Type::Text), ("value", Type::Bytes), ("expires", Type::ZonedTimestamp), ("revision", Type::Text)];
+        let columns = columns.map(|(name, kind)| (name.to_owned(), kind)).into();
+        Ok(Description { columns, key: vec![0], ..Description::default() })
+    }
+
+    fn key(&self, _: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
+        Ok(vec![text(key)])
+    }
+
+    fn values(&self, row: Row<'_>) -> Result<Vec<Value>> {
+        let item = self.0(row.body)?;
+        let expires = item.expires.and_then(|at| jiff::Timestamp::from_nanosecond(at).ok());
+        Ok(vec![text(row.key), bytes(&item.value), expires.map(|at| at.to_string()).into(), text(&item.revision)])
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        Err(Error::config(
+            "write an item: the source left out its unchanged value; run `alter table kv replica identity full` there",
+        ))
+    }
+}

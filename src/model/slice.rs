@@ -1,0 +1,90 @@
+//! A slice of the keys: those that one partition of a topic holds.
+//!
+//! A pipeline that applies a topic has one stream for each slice. These streams are *siblings*. They write to the same
+//! place, but never to the same key.
+
+use std::fmt;
+
+/// One of `count` slices. Each key belongs to exactly one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slice {
+    /// Number of the slice, from 0.
+    pub index: u16,
+    /// Number of all slices, at least 1.
+    pub count: u16,
+}
+
+impl Slice {
+    /// Returns the slice, out of `count`, that holds `key` of `table`. The hash is FNV-1a over the table's name, a zero
+    /// byte and the key. It must never change, because topics and destinations hold keys that it has placed.
+    pub fn of(table: &str, key: &[u8], count: u16) -> Self {
+        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        let hash = table.as_bytes().iter().chain(&[0]).chain(key).fold(0xcbf2_9ce4_8422_2325, step);
+        // The low bits of the hash depend only on the low bits of the key's bytes. So mix in the high bits.
+        Self { index: ((hash ^ (hash >> 32)) % u64::from(count)) as u16, count }
+    }
+
+    /// Returns whether this slice holds `key` of `table`.
+    pub fn holds(self, table: &str, key: &[u8]) -> bool {
+        Self::of(table, key, self.count) == self
+    }
+
+    /// Returns the name of this slice's stream in the pipeline `pipeline`. No configured name contains `@`.
+    pub fn stream(self, pipeline: &str) -> String {
+        format!("{pipeline}@{}", self.index)
+    }
+
+    /// Returns the configured name of the pipeline that has the stream `stream`. Siblings have the same one.
+    pub fn pipeline(stream: &str) -> &str {
+        stream.split_once('@').map_or(stream, |(pipeline, _)| pipeline)
+    }
+
+    /// Returns whether both streams are slices of one pipeline.
+    pub fn are_siblings(one: &str, other: &str) -> bool {
+        one.contains('@') && other.contains('@') && Self::pipeline(one) == Self::pipeline(other)
+    }
+}
+
+impl fmt::Display for Slice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "partition {} of {}", self.index, self.count)
+    }
+}
+
+/// Which process of a group applies a slice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Assignment {
+    /// This process.
+    Ours,
+    /// Another process.
+    Theirs,
+    /// The group has not answered, for this reason. A running stream continues, because the destination fences it if
+    /// another process takes over.
+    Unknown(String),
+    /// This process has left the group.
+    Left,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_stay_in_the_slices_of_the_first_release() {
+        let index = |table, key: &str| Slice::of(table, key.as_bytes(), 8).index;
+        assert_eq!([index("", "/nodes/a"), index("", "/nodes/b"), index("public.t", "/nodes/a")], [5, 4, 3]);
+    }
+
+    #[test]
+    fn similar_keys_spread_evenly() {
+        let mut counts = [0; 8];
+        (0..8_000).for_each(|n| counts[usize::from(Slice::of("", format!("/k/{n}").as_bytes(), 8).index)] += 1);
+        assert!(counts.iter().all(|count| (850..1_150).contains(count)), "{counts:?}");
+    }
+
+    #[test]
+    fn a_pipeline_without_slices_is_no_sibling() {
+        assert!(Slice::are_siblings("copy@0", "copy@7"));
+        assert!(!Slice::are_siblings("copy", "copy@7") && !Slice::are_siblings("copy@0", "other@0"));
+    }
+}
