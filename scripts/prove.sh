@@ -67,6 +67,10 @@ announced() { tests objects::announced; }
 forged() { cargo test --locked --release --test it -- objects::forged --nocapture; }
 clouds() { scripts/needs.sh azure && tests objects::other_clouds; }
 audit() { tests audit::; }
+kafka_chaos() { tests kafka::chaos; }
+kafka_connect() { scripts/jars.sh connect connect && tests kafka::connect; }
+kafka_rates() { tests kafka::rates; }
+kafka_partitions() { cargo test --locked --release --test it -- kafka::faults::more_partitions --nocapture; }
 secrets() { scripts/secrets.sh; }
 
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
@@ -106,4 +110,8 @@ prove 9.3 announced announced
 prove 9.5 forged forged
 prove 9.6 other-clouds clouds
 prove 9.4 audit-events audit
+prove 10.1 kafka-chaos kafka_chaos
+prove 10.2 kafka-connect kafka_connect
+prove 10.3 kafka-rates kafka_rates
+prove 10.4 kafka-partitions kafka_partitions
 exit "$failed"

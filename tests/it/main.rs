@@ -34,6 +34,8 @@ mod gone;
 mod init;
 #[cfg(all(feature = "journal", feature = "sqlite"))]
 mod journal;
+#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "kafka", feature = "postgresql", feature = "sqlite"))]
+mod kafka;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod live;
 #[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]

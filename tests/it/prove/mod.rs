@@ -18,6 +18,8 @@ mod fanout;
 mod fresh;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod full;
+#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "kafka", feature = "postgresql", feature = "sqlite"))]
+mod kafka;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod kills;
 #[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]

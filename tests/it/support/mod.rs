@@ -13,6 +13,8 @@ pub mod etcd;
 #[cfg(feature = "etcd")]
 pub mod etcddb;
 pub mod gone;
+#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "kafka", feature = "postgresql", feature = "sqlite"))]
+pub mod kafka;
 pub mod log;
 #[cfg(feature = "postgresql")]
 pub mod pg;

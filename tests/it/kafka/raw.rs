@@ -1,0 +1,146 @@
+//! Any tables and keys go through a topic.
+
+use serde_json::json;
+
+use crate::support::boto::{self, Dynamo};
+use crate::support::kafka::{self, PATIENCE, name, site, until_applied};
+use crate::support::program::Site;
+use crate::support::teleport::PgDb;
+use crate::support::{etcd, pg};
+
+/// Returns the capture and the applier of a new topic in the raw layout, and the topic.
+fn sites(hint: &str, src: &str, dst: &str) -> (Site, Site, String) {
+    let topic = name(hint);
+    let side = kafka::shared().yaml(&topic, ", partitions: 3, layout: raw");
+    (site(&topic, src, &side, ""), site(&name("apply"), &side, dst, ""), topic)
+}
+
+fn tables(hint: &str, source: &PgDb, sink: &PgDb) -> (Site, Site, String) {
+    let side = |db: &PgDb, more| format!("{{ type: postgresql, conn_string: '{}', layout: raw{more} }}", db.url());
+    sites(hint, &side(source, ", tables: ['public.*']"), &side(sink, ""))
+}
+
+#[test]
+fn tables_follow_partial_updates_truncation_and_new_columns() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "tables"), PgDb::empty(pg::secondary(), "tables"));
+    source.run(
+        "create table t (id serial primary key, flag bool, price numeric(12, 3), day date, at timestamptz, doc jsonb,
+           tags text[], raw bytea, large text);
+         alter table t alter large set storage external;
+         insert into t values (default, true, -12345.6, '1970-01-03', '2026-01-02 03:04:05.6+01', '{\"a\": 1}',
+           '{x,NULL}', '\\x00ff', 'small');
+         insert into t (large) select repeat(n::text, 5000) from generate_series(2, 30) n;
+         create table gone (id int primary key); insert into gone select generate_series(1, 20)",
+    );
+    let (capture, applier, topic) = tables("tables", &source, &sink);
+    let _running = (capture.start("run", &[]), applier.start("run", &[]));
+    let until_equal = |query: &str| {
+        let wanted = source.run(query);
+        applier.wait(query, PATIENCE, || pg::secondary().try_psql(&sink.name, query).as_ref() == Ok(&wanted));
+    };
+    until_equal("select md5(t::text) from t order by id");
+    let records = kafka::shared().records(&topic);
+    let key = json!({"id": 1, "__dbz__physicalTableIdentifier": format!("{topic}.public.t")});
+    let first = &records.iter().find(|record| record.key == key).unwrap().value;
+    let after = json!({"id": 1, "flag": true, "price": "-12345.600", "day": 2, "at": "2026-01-02T02:04:05.6Z",
+        "doc": "{\"a\": 1}", "tags": ["x", null], "raw": "AP8=", "large": "small"});
+    assert_eq!((&first["after"], &first["source"]["table"]), (&after, &json!("t")));
+
+    // The server leaves `large` out of these updates. The second one also moves rows to other partitions.
+    capture.until_caught_up(PATIENCE);
+    source.run("update t set flag = false; update t set id = id + 100 where id % 2 = 0");
+    // Each of these partial updates needs the value that the commit right before it has written.
+    source.run(
+        "do $$ begin for n in 1..40 loop
+           update t set large = repeat(n::text, 5000) where id = 1; commit; perform pg_sleep(n / 2000.0);
+           update t set price = n where id = 1; commit;
+         end loop; end $$",
+    );
+    source.run("truncate gone; insert into gone values (7), (21)");
+    until_equal("select md5(t::text) from t union all select id::text from gone order by 1");
+    assert_eq!(capture.status()["gaps"], 0);
+    for after in kafka::shared().records(&topic).iter().filter(|one| one.key == key).map(|one| &one.value["after"]) {
+        let round = after["price"].as_str().unwrap().parse::<f64>().unwrap() as i64;
+        let is_of = |round: i64| after["large"] == round.to_string().repeat(5000);
+        assert!(round < 0 || is_of(round) || is_of(round + 1), "update {round} has an older value");
+    }
+
+    source.run("alter table t add note text not null default 'old'; insert into t (note) values ('new')");
+    source
+        .run("alter table t drop raw; create table later (id int primary key); insert into later values (1), (2), (3)");
+    until_equal("select id, note, md5(large), (select count(*) from later) from t order by id");
+    until_equal("select last_value >= 31 from t_id_seq");
+    capture.until_caught_up(PATIENCE);
+    until_applied(&applier);
+    assert_eq!(capture.done("verify", &[])["equal"], true);
+    applier.done("verify", &[]);
+}
+
+#[test]
+fn a_second_unique_index_needs_a_topic_of_one_partition() {
+    let (source, sink) = (PgDb::empty(pg::primary(), "unique"), PgDb::empty(pg::secondary(), "unique"));
+    source.run("create table users (id int primary key, mail text unique); insert into users values (1, 'a')");
+    let (capture, applier, _) = tables("unique", &source, &sink);
+    capture.done("clone", &[]);
+    for (verb, code) in [("check", 1), ("run", 2)] {
+        let refused = applier.run(verb, &[]);
+        let said = refused.stdout + &refused.stderr;
+        assert!(refused.code == Some(code) && said.contains("`partitions: 1`"), "{said}");
+    }
+    let side = std::fs::read_to_string(applier.config()).unwrap();
+    let src = side.lines().find_map(|line| line.strip_prefix("src: ")).unwrap();
+    let dst = format!("{{ type: etcd, peers: ['{}'], prefix: /other/, layout: raw }}", etcd::sink().url());
+    let refused = site("other", src, &dst, "").run("run", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("it holds `raw postgresql`"), "{}", refused.stderr);
+}
+
+#[test]
+fn keys_of_etcd_keep_their_bytes() {
+    let (from, to) = (etcd::prefix("topic-from"), etcd::prefix("topic-to"));
+    let key = |name: &[u8]| [from.as_bytes(), name].concat();
+    etcd::source().write(&[
+        (key(b"a"), Some(b"1".into())),
+        (key(b"\xff"), Some(vec![0, 200])),
+        (key(b"b"), Some(b"2".into())),
+    ]);
+    let side =
+        |url: String, prefix: &str| format!("{{ type: etcd, peers: ['{url}'], prefix: '{prefix}', layout: raw }}");
+    let (capture, applier, topic) = sites("keys", &side(etcd::source().url(), &from), &side(etcd::sink().url(), &to));
+    capture.done("clone", &[]);
+    applier.done("clone", &[]);
+    let values = |server: &etcd::Etcd, prefix: &str| {
+        server.dump(prefix).into_iter().map(|one| (one.key[prefix.len()..].to_vec(), one.value)).collect::<Vec<_>>()
+    };
+    assert_eq!(values(etcd::sink(), &to), values(etcd::source(), &from));
+    let records = kafka::shared().records(&topic);
+    assert!(
+        records.iter().any(|one| one.key["key"] == "base64:/w==" && one.value["after"]["value"] == "AMg="),
+        "{records:?}"
+    );
+}
+
+#[test]
+fn items_of_dynamodb_keep_their_types() {
+    let (server, from, to): (&Dynamo, _, _) = (boto::simulated(&json!({})), boto::name("from"), boto::name("to"));
+    let table = json!({"TableName": from, "BillingMode": "PAY_PER_REQUEST",
+        "KeySchema": [{"AttributeName": "id", "KeyType": "HASH"}],
+        "AttributeDefinitions": [{"AttributeName": "id", "AttributeType": "N"}]});
+    server.call("create_table", &table);
+    let rest = json!({"list": {"L": [{"BOOL": true}, {"N": "1.5"}]}, "set": {"SS": ["a", "b"]}});
+    for id in 0..9 {
+        let mut item = rest.clone();
+        item["id"] = json!({"N": id.to_string()});
+        server.call("put_item", &json!({"TableName": from, "Item": item}));
+    }
+    let side = |table: &str| server.yaml(table).replacen('{', "{ layout: raw,", 1);
+    let (capture, applier, topic) = sites("items", &side(&from), &side(&to));
+    capture.done("clone", &[]);
+    let _running = applier.start("run", &[]);
+    until_applied(&applier);
+    let items =
+        |table: &str| server.items(table).iter().map(ToString::to_string).collect::<std::collections::BTreeSet<_>>();
+    assert_eq!(items(&to), items(&from));
+    let records = kafka::shared().records(&topic);
+    let after = &records.iter().find(|record| record.key == json!({"id": "3"})).unwrap().value["after"];
+    assert_eq!(serde_json::from_str::<serde_json::Value>(after["item"].as_str().unwrap()).unwrap(), rest);
+}

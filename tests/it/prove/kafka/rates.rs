@@ -1,0 +1,210 @@
+//! The speed of both halves beside bare clients of rdkafka, and of three appliers beside one.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use driftless::commands::route::Route;
+use driftless::config::{self, Config};
+use driftless::model::{Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, StreamMark};
+use driftless::pool::Pool;
+use driftless::sink::Writer;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::message::{BorrowedMessage, OwnedMessage};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
+
+use crate::support::kafka::{self, PATIENCE, name, site, streams, until_applied};
+use crate::support::scale::{figure, pick};
+use crate::support::teleport::{PgDb, items, uuid};
+use crate::support::{pg, port};
+
+const PARTITIONS: i32 = 8;
+/// Items in one commit. They take 27 MB, and a pipeline with the default `memory` commits up to 32 MiB.
+const COMMIT: usize = 50_000;
+
+/// Returns the changes of one commit: items with a value like Teleport's, of about half a KiB.
+fn changes(round: usize) -> Changes {
+    let mut batch = Batch::unpooled();
+    let table = batch.table(&Arc::default());
+    for n in (round * COMMIT..).take(COMMIT).map(|n| n as u64) {
+        let labels: Vec<_> = (0..8).map(|label| format!("\"label-{label}\":\"{}\"", uuid(n * 8 + label))).collect();
+        let body =
+            format!("\0\x24{}{{\"kind\":\"node\",\"metadata\":{{\"labels\":{{{}}}}}}}", uuid(n), labels.join(","));
+        batch.push(Op::Put, true, table, format!("/nodes/default/{}", uuid(n)).as_bytes(), body.as_bytes(), 1);
+    }
+    let mut changes = Changes::default();
+    let held = changes.hold(&Arc::new(batch));
+    (0..COMMIT as u32).for_each(|index| _ = changes.pick(held, index));
+    changes
+}
+
+fn configured(src: &str, dst: &str) -> Config {
+    config::parse("rates", &format!("src: {src}\ndst: {dst}\n"), &driftless::yaml::Process).unwrap()
+}
+
+/// Claims a topic, and marks it as complete, so that it can be pinned.
+async fn claim(route: &Route) -> Box<dyn Writer> {
+    let (stream, owner, scope) = (route.stream.clone(), Owner("rates".into()), route.scope.clone());
+    let claim = Claim { stream, lane: 0, owner, scope, seen: None, still: None, foreign: false };
+    let (_, mut writer) = route.sink.sink.as_ref().unwrap().claim(&claim).await.unwrap();
+    let upto = [(StreamMark::Settled(1).id(), Position::End)].into_iter().collect();
+    writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
+    writer
+}
+
+/// Writes `commits` commits into a topic, and reads them with one tail for each partition. Returns both durations.
+async fn ours(topic: &str, format: &str, commits: usize) -> [Duration; 2] {
+    let (broker, file) = (kafka::shared(), "{ type: sqlite, path: unused }");
+    let capture = configured(file, &broker.yaml(topic, &format!(", format: {format}")));
+    let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
+    let mut writer = claim(&route).await;
+    let applier = configured(&broker.yaml(topic, ""), file);
+    let mut pinned = Vec::new();
+    for pipeline in &applier.pipelines {
+        let source = Route::open(&applier, pipeline).unwrap().source.source.unwrap();
+        pinned.push((source.pin().await.unwrap(), source));
+    }
+    let commit = |round: usize| Commit {
+        number: round as u64 + 2,
+        changes: changes(round),
+        forget: Vec::new(),
+        upto: Checkpoint::default(),
+    };
+    let all: Vec<_> = (0..commits).map(commit).map(Arc::new).collect();
+    let begun = Instant::now();
+    for commit in &all {
+        writer.commit(Arc::clone(commit)).await.unwrap();
+    }
+    let written = begun.elapsed();
+    // Readers see a commit a moment after its answer, but always before the next one ends.
+    let (changes, upto) = Default::default();
+    writer.commit(Arc::new(Commit { number: commits as u64 + 2, changes, forget: Vec::new(), upto })).await.unwrap();
+    let begun = Instant::now();
+    let read = pinned.iter().map(async |(pin, source)| {
+        let (head, pool) = (source.head().await.unwrap(), Pool::for_memory(applier.memory_of_one()));
+        let (mut tail, mut count) = (source.tail(pin, &pool).await.unwrap(), 0);
+        loop {
+            let batch = tail.next().await.unwrap();
+            count += batch.len();
+            if batch.upto() >= head.get(&batch.partition) {
+                return count;
+            }
+        }
+    });
+    assert_eq!(futures_util::future::join_all(read).await.iter().sum::<usize>(), commits * COMMIT);
+    [written, begun.elapsed()]
+}
+
+/// Reads `count` records with a bare consumer, and returns the duration.
+fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)) -> Duration {
+    let (mut config, mut list, begun) = (ClientConfig::new(), TopicPartitionList::new(), Instant::now());
+    config.set("bootstrap.servers", kafka::shared().address()).set("group.id", "bare").set("check.crcs", "true");
+    let consumer: BaseConsumer =
+        config.set("fetch.queue.backoff.ms", "2").set("enable.auto.commit", "false").create().unwrap();
+    (0..PARTITIONS).for_each(|partition| list.add_partition_offset(topic, partition, Offset::Beginning).unwrap());
+    consumer.assign(&list).unwrap();
+    (0..count).for_each(|_| each(&consumer.poll(PATIENCE).unwrap().unwrap()));
+    begun.elapsed()
+}
+
+/// Writes the records with a bare idempotent producer, without transactions, and returns the duration.
+fn produce(records: Vec<OwnedMessage>) -> Duration {
+    let (broker, topic, mut config) = (kafka::shared(), name("bare"), ClientConfig::new());
+    broker.create(&topic, PARTITIONS, &[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "86400000")]);
+    config.set("bootstrap.servers", broker.address()).set("enable.idempotence", "true").set("compression.type", "lz4");
+    let producer: BaseProducer = config.create().unwrap();
+    producer.send(BaseRecord::to(&topic).key("first").payload("connects")).unwrap();
+    producer.flush(PATIENCE).unwrap();
+    let begun = Instant::now();
+    for record in &records {
+        let new = BaseRecord::to(&topic).partition(record.partition()).headers(record.headers().unwrap().clone());
+        let mut new = new.key(record.key().unwrap()).payload(record.payload().unwrap());
+        while let Err((_, again)) = producer.send(new) {
+            producer.poll(Duration::from_millis(1));
+            new = again;
+        }
+    }
+    while producer.in_flight_count() > 0 {
+        producer.poll(Duration::from_millis(1));
+    }
+    begun.elapsed()
+}
+
+#[test]
+fn both_halves_keep_up_with_bare_clients_at_full_size() {
+    let (runtime, commits) = (tokio::runtime::Runtime::new().unwrap(), pick(1, 10));
+    let mut least = f64::MAX;
+    for format in ["binary", "json"] {
+        // The first round warms the broker up. Each figure is the median of the other three.
+        let mut rounds = [(); 4].map(|()| {
+            let (topic, mut records) = (name("rates"), Vec::new());
+            let [written, read] = runtime.block_on(ours(&topic, format, commits));
+            let consumed = consume(&topic, commits * COMMIT, |record| _ = std::hint::black_box(record.payload()));
+            consume(&topic, commits * COMMIT, |record| records.push(record.detach()));
+            [written, produce(records), read, consumed].map(|took| (commits * COMMIT) as f64 / took.as_secs_f64())
+        });
+        let [written, produced, read, consumed] = [0, 1, 2, 3].map(|at| {
+            rounds[1..].sort_by(|one, other| one[at].total_cmp(&other[at]));
+            rounds[2][at]
+        });
+        for (half, ours, bare) in [("capture", written, produced), ("apply", read, consumed)] {
+            figure(
+                "10.3",
+                half,
+                format!("{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)", ours / bare),
+            );
+            least = least.min(ours / bare);
+        }
+    }
+    assert!(least >= 0.8, "{least}");
+}
+
+/// Starts a link to a port that carries 2 MiB a second towards it, over all its connections. Returns its own port.
+fn narrow_link(target: u16) -> u16 {
+    let wire = Arc::new(Mutex::new(()));
+    port::relay(target, move |piece| {
+        let _busy = wire.lock().unwrap();
+        std::thread::sleep(Duration::from_secs(1) * piece.len() as u32 / (2 << 20));
+    })
+}
+
+#[test]
+fn three_processes_apply_faster_than_one_at_full_size() {
+    let (source, rows) = (PgDb::create(pg::primary(), "scale", &items(100)), pick(5_000, 100_000));
+    let (topic, port) = (name("scale"), pg::secondary().port);
+    let side = kafka::shared().yaml(&topic, ", partitions: 6");
+    let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
+    let _capture = capture.start("run", &[]);
+    let [one, three] = [1, 3].map(|count: usize| {
+        let (sink, group) = (PgDb::empty(pg::secondary(), "scale"), name("group"));
+        let sites: Vec<_> = (0..count).map(|_| site(&group, &side, &sink.yaml_by(narrow_link(port)), "")).collect();
+        let _running: Vec<_> = sites.iter().map(|site| site.start("run", &[])).collect();
+        for site in &sites {
+            site.wait("each process has its share", PATIENCE, || {
+                streams(site).iter().filter(|one| one["heads"] != 0).count() == 6 / count
+            });
+        }
+        until_applied(&sites[0]);
+        let begun = Instant::now();
+        source.run(&format!(
+            "insert into kv (key, value, revision) select convert_to('/burst/' || n, 'UTF8'),
+               convert_to(repeat(md5(n::text), 16), 'UTF8'), gen_random_uuid() from generate_series(1, {rows}) n"
+        ));
+        sites[0].wait("the burst has arrived", PATIENCE, || {
+            // Do not take the processor from the appliers.
+            std::thread::sleep(Duration::from_millis(200));
+            sink.run("select count(*) from kv where key between '/burst/' and '/burst0'") == rows.to_string()
+        });
+        let rate = f64::from(rows) / begun.elapsed().as_secs_f64();
+        source.run("delete from kv where key between '/burst/' and '/burst0'");
+        capture.until_caught_up(PATIENCE);
+        rate
+    });
+    let ratio = three / one;
+    figure(
+        "10.3",
+        "processes",
+        format!("each behind a link of 2 MiB/s: one applies {one:.0} rows/s, three {three:.0}, {ratio:.2} ×"),
+    );
+    assert!(ratio >= 2.0);
+}
