@@ -197,7 +197,8 @@ fn killed_and_frozen_appliers_apply_each_change_once_at_full_size() {
         "{in_file} {in_table} {followed:?}"
     );
     let count = |text| groups.iter().map(|group| group.count(text)).sum::<usize>();
-    let (claims, fenced, gaps) = (count("claimed the pipeline"), count("has taken over this partition"), count("starting a resync"));
+    let (claims, fenced, gaps) =
+        (count("claimed the pipeline"), count("has taken over this partition"), count("starting a resync"));
     assert_eq!(gaps, 0);
     let memory =
         groups.iter().flat_map(|group| &group.0).flat_map(|(_, running)| running).map(Running::peak_memory).max();
