@@ -138,7 +138,11 @@ fn disturb(
         while kills == before {
             kills += usize::from(groups[random() % 2].toggle(random()));
         }
-        groups.iter_mut().for_each(|group| (random() % 3 > 0).then(|| group.start_all()).unwrap_or_default());
+        for group in &mut *groups {
+            if random() % 3 > 0 {
+                group.start_all();
+            }
+        }
         if round % 10 == 3 {
             std::mem::replace(capturing, capture.start("run", &[])).kill();
         }
