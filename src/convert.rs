@@ -65,6 +65,9 @@ impl Largest {
     }
 }
 
+/// The prefix of the keys under which a cluster's auth servers write their heartbeats.
+pub const AUTH_SERVERS: &[u8] = b"/authservers/";
+
 /// The heartbeat that a running Teleport server writes into its backend every few minutes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {

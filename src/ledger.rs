@@ -7,7 +7,7 @@
 //! an earlier owner cannot commit any more.
 
 use crate::error::{Error, Result};
-use crate::model::{Claim, LaneRecord, PartitionId, StreamId, StreamRecord};
+use crate::model::{Claim, LaneRecord, PartitionId, StreamId, StreamRecord, bucket};
 
 /// What a sink's records say about a lane that a process wants to claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,14 +123,9 @@ impl Takeover {
     }
 }
 
-/// Returns the index of the record, out of `slots`, that holds the position of `partition`. The FNV-1a hash of the
-/// partition's name selects it. The hash must never change, because later versions of driftless must find the position
-/// again.
+/// Returns the index of the record, out of `slots`, that holds the position of `partition`.
 pub fn slot_of(partition: &PartitionId, slots: usize) -> usize {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    let hash = partition.as_str().as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step);
-    // The low bits of the hash depend only on the low bits of the name's bytes. So mix in the high bits.
-    usize::try_from((hash ^ (hash >> 32)) % slots as u64).unwrap_or_default()
+    bucket(partition.as_str().as_bytes(), slots)
 }
 
 /// How a commit relates to its lane's record under one epoch (invariant 2 in ARCHITECTURE.md).

@@ -120,7 +120,9 @@ impl Route {
         // No cluster can run on a topic.
         let whole_sink = sink.store.clone().filter(|_| !pipeline.dst.is_log());
         let slice = pipeline.src.slice();
-        slice.into_iter().for_each(|slice| sink.slice(slice, source.store.clone()));
+        if let Some(slice) = slice {
+            sink.slice(slice, source.store.clone());
+        }
         // A topic holds raw bodies as the other side's backend writes them.
         let (from, to) = match source.layout {
             Layout::Raw if pipeline.src.is_log() => (sink.backend, sink.backend),

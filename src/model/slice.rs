@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use super::bucket;
+
 /// One of `count` slices. Each key belongs to exactly one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slice {
@@ -15,13 +17,10 @@ pub struct Slice {
 }
 
 impl Slice {
-    /// Returns the slice, out of `count`, that holds `key` of `table`. The hash is FNV-1a over the table's name, a zero
-    /// byte and the key. It must never change, because topics and destinations hold keys that it has placed.
+    /// Returns the slice, out of `count`, that holds `key` of `table`. The hash covers the table's name, a zero byte
+    /// and the key.
     pub fn of(table: &str, key: &[u8], count: u16) -> Self {
-        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        let hash = table.as_bytes().iter().chain(&[0]).chain(key).fold(0xcbf2_9ce4_8422_2325, step);
-        // The low bits of the hash depend only on the low bits of the key's bytes. So mix in the high bits.
-        Self { index: ((hash ^ (hash >> 32)) % u64::from(count)) as u16, count }
+        Self { index: bucket(table.as_bytes().iter().chain(&[0]).chain(key), count.into()) as u16, count }
     }
 
     /// Returns whether this slice holds `key` of `table`.

@@ -21,15 +21,12 @@ mod tests;
 use std::sync::Arc;
 
 use crate::backends::Registration;
-use crate::convert::{Bodies, Converter, Events, Heartbeat, Largest, LeftOut, Verdict, same_item};
+use crate::convert::{AUTH_SERVERS, Bodies, Converter, Events, Heartbeat, Largest, LeftOut, Verdict, same_item};
 use crate::error::{Error, Result};
 use crate::model::{Backend, Item, Layout, Micros, Row};
 
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER: &[u8] = b"/cluster_configuration/name";
-
-/// The prefix of the keys under which a cluster's auth servers write their heartbeats.
-const AUTH_SERVERS: &[u8] = b"/authservers/";
 
 /// LIMIT: bytes. If source and sink have the same backend, the sink surely accepts bodies up to this size.
 const SMALL: usize = 64 << 10;

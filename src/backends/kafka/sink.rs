@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
-use super::admin::{self, Admin};
+use super::admin::{self, Admin, Found};
 use super::client::PATIENCE;
 use super::index::Index;
 use super::lock;
@@ -75,8 +75,8 @@ impl KafkaSink {
         self.topic.run(move |_| work(&sink, runtime))
     }
 
-    /// Fails unless `claim` may take the topic. Returns whether the topic for the changes exists. Disturbs no owner.
-    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<bool> {
+    /// Fails unless `claim` may take the topic. Returns the topic's settings, if it exists. Disturbs no owner.
+    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<Found>> {
         let state = self.topic.read()?.state;
         if let Some(state) = &state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
@@ -97,7 +97,7 @@ impl KafkaSink {
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
         let claim = Claim { seen: own.map(|lane| lane.epoch).or(claim.seen), ..claim.clone() };
         Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
-        Ok(admin.check(state.as_deref())?.is_some())
+        admin.check(state.as_deref())
     }
 
     fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
@@ -221,9 +221,8 @@ impl Sink for KafkaSink {
         let claim = claim.clone();
         self.run(move |sink, runtime| {
             let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
-            if sink.admit(&admin, &claim)? {
-                let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
-                return Ok(admin::grown(topic, partitions).into_iter().collect());
+            if let Some(found) = sink.admit(&admin, &claim)? {
+                return Ok(admin::grown(topic, found.partitions).into_iter().collect());
             }
             let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());
             Ok(vec![Finding::note(format!("`run` creates topic {name} with {count} partitions, and topic {state}"))])

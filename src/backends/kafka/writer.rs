@@ -24,6 +24,7 @@ use super::sink::KafkaSink;
 use super::state::{self, State, TableId};
 use super::topic::Topic;
 use super::{admin, convert, lock};
+use crate::convert::AUTH_SERVERS;
 use crate::error::{Error, Fault, Result};
 use crate::ledger::CommitState;
 use crate::model::{Changes, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, StreamMark, Table, shown};
@@ -41,8 +42,6 @@ const INSPECT_EVERY: Duration = Duration::from_secs(10);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
 
-/// The prefix of the keys under which auth servers write their heartbeats.
-const AUTH_SERVERS: &[u8] = b"/authservers/";
 /// LIMIT: heartbeats in the state. A cluster has a few auth servers, but each new one has a new name.
 const HEARTBEATS: usize = 32;
 
