@@ -59,15 +59,17 @@ failed() {
 caught() { echo "MUTANT $1 caught: $(grep -m1 -oE 'DRIFTLESS_SEED=[0-9]+.*' "$2" || grep -m1 -E 'panicked|FAILED' "$2")" | cut -c1-160; }
 
 break_engine() {
+  # The simulation needs no backend, and each mutation is a build of its own.
+  local sim=(cargo test --locked --no-default-features --test sim)
   # If the simulation fails without any mutation, it proves nothing.
-  if ! DRIFTLESS_SEEDS=$seeds CARGO_TARGET_DIR="$target" cargo test --locked --test sim >"$target/log/none.log" 2>&1; then
+  if ! DRIFTLESS_SEEDS=$seeds CARGO_TARGET_DIR="$target" "${sim[@]}" >"$target/log/none.log" 2>&1; then
     failed none "the simulation is red without any mutation, see $target/log/none.log"
     return
   fi
   for name; do
     grep -rqE "mutate *= *\"$name\"" src || { failed "$name" "the code has no such mutation"; continue; }
     log="$target/log/$name.log"
-    simulate=(env RUSTC_WORKSPACE_WRAPPER="$(wrapper "$name")" CARGO_TARGET_DIR="$target" cargo test --locked --test sim)
+    simulate=(env RUSTC_WORKSPACE_WRAPPER="$(wrapper "$name")" CARGO_TARGET_DIR="$target" "${sim[@]}")
     if ! "${simulate[@]}" --no-run >"$log" 2>&1; then
       failed "$name" "it did not build, see $log"
     elif DRIFTLESS_SEEDS=$seeds "${simulate[@]}" >>"$log" 2>&1; then
