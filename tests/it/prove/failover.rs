@@ -18,7 +18,7 @@ use crate::support::scale::{figure, pick};
 use crate::support::teleport::{Item, hex, items, now_us};
 use crate::support::{etcd, pg};
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_secs(900);
 
 /// A store that can be lost.
 struct Store {
@@ -117,17 +117,28 @@ fn assert_complete(store: &Store, calls: &Calls, complete: i128, round: usize) -
     checked
 }
 
+/// Promotes the copy of a source that answers, which includes a comparison of both. Returns the seconds.
+fn promote_as_planned(site: &Site) -> f64 {
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let begun = Instant::now();
+    let receipt = done(&site.run("promote", &["--json"]));
+    assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("answers")));
+    begun.elapsed().as_secs_f64()
+}
+
 /// Goes there and back `rounds` times between two stores that hold a cluster with `count` items.
 fn failover(from: &str, to: &str, count: usize, rounds: usize) {
     let name = format!("failover-{from}-{to}-{count}");
     let folder = tempfile::tempdir().unwrap();
     let is_other = |item: &Item| item.expires.is_none() && !item.key.starts_with("/authorities/");
-    let all: Vec<Item> = items(count).into_iter().filter(is_other).chain(cluster_items()).collect();
+    let all: Vec<Item> = items(count * 3 / 2).into_iter().filter(is_other).take(count).chain(cluster_items()).collect();
     let hint = name.replace('-', "_");
     let stores = [
         Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all)),
         Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None),
     ];
+    drop(all);
     let there = format!("name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n", stores[0].yaml(), stores[1].yaml());
     let there = Site::new(&name, &there);
     let back = Site::new(&format!("{name}-back"), "");
@@ -168,26 +179,29 @@ fn failover(from: &str, to: &str, count: usize, rounds: usize) {
             back.configure(&way.stdout.replace("state_dir", "# state_dir").replace("listen", "# listen"));
         }
     }
+    let planned = promote_as_planned(&there);
     seconds.sort_by(f64::total_cmp);
     risks.sort_by(f64::total_cmp);
     let text = format!(
         "{from} and {to}, {count} items: {rounds} promotions, median {:.1} s, worst {:.1} s; at most {:.1} s at risk; \
-         {checked} keys checked",
+         {checked} keys checked; {planned:.1} s if the source answers",
         seconds[rounds / 2],
         seconds[rounds - 1],
         risks[rounds - 1]
     );
     assert!(checked > 0, "no write was acknowledged before the time in the receipt: {text}");
     figure("7.1", "failover", text);
+    assert!(seconds[rounds - 1].max(planned) < 30.0);
 }
 
 macro_rules! pairs {
-    ($($name:ident: $from:literal, $to:literal;)*) => {
-        $(#[test] fn $name() { failover($from, $to, pick(200, 10_000), pick(2, 20)); })*
+    ($items:literal, $rounds:literal; $($name:ident: $from:literal, $to:literal;)*) => {
+        $(#[test] fn $name() { failover($from, $to, pick(200, $items), pick(2, $rounds)); })*
     };
 }
 
 pairs! {
+    10_000, 20;
     sqlite_and_sqlite_at_full_size: "sqlite", "sqlite";
     sqlite_and_postgresql_at_full_size: "sqlite", "postgresql";
     sqlite_and_etcd_at_full_size: "sqlite", "etcd";
@@ -200,12 +214,10 @@ pairs! {
     dynamodb_and_dynamodb_at_full_size: "dynamodb", "dynamodb";
 }
 
-#[test]
-fn a_million_items_in_sqlite_and_postgresql_at_full_size() {
-    failover("sqlite", "postgresql", pick(2_000, 1_000_000), 2);
-}
-
-#[test]
-fn a_million_items_in_etcd_at_full_size() {
-    failover("etcd", "etcd", pick(2_000, 1_000_000), 2);
+// The items begin in SQLite, because the other stores' own clients need too long to write a million.
+pairs! {
+    1_000_000, 2;
+    a_million_items_in_postgresql_at_full_size: "sqlite", "postgresql";
+    a_million_items_in_etcd_at_full_size: "sqlite", "etcd";
+    a_million_items_in_dynamodb_at_full_size: "sqlite", "dynamodb";
 }
