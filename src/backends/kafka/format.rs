@@ -4,6 +4,7 @@
 //! `JsonConverter` writes them. The header [`HEADER`] has what driftless needs to restore the exact row. A reader needs
 //! no setting, because the header also says where the body is.
 
+use std::ffi::CStr;
 use std::io::Write as _;
 use std::sync::Arc;
 
@@ -20,6 +21,8 @@ use crate::model::{Micros, Op, Row};
 
 /// The name of driftless' own header.
 pub(super) const HEADER: &str = "__driftless";
+/// [`HEADER`] for librdkafka.
+pub(super) const C_HEADER: &CStr = c"__driftless";
 const VERSION: u8 = 1;
 
 /// The field of a key in which Debezium names the table, if several tables share a topic.

@@ -6,16 +6,19 @@
 //! opened. If that is not enough, the reader opens a new consumer.
 
 use std::collections::BTreeMap;
+use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rdkafka::bindings::{rd_kafka_header_get_last, rd_kafka_message_headers};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
-use rdkafka::message::{BorrowedMessage, Headers as _};
+use rdkafka::message::BorrowedMessage;
+use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use super::client::{self, Context};
-use super::format::{HEADER, Header};
+use super::format::{C_HEADER, Header};
 use super::topic::Cluster;
 use crate::error::{Error, Result};
 
@@ -172,8 +175,16 @@ impl Reader {
     }
 }
 
-/// Returns driftless' header of `record`, which is its first; `None` if another program has written the record.
+/// Returns driftless' header of `record`; `None` if another program has written the record.
+#[allow(unsafe_code)] // The safe functions of rdkafka panic if the name of a header is not UTF-8.
 pub(super) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Header<'r>>> {
-    let first = record.headers().and_then(|headers| headers.try_get(0));
-    first.filter(|header| header.key == HEADER).and_then(|header| header.value).map(Header::decode).transpose()
+    let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
+    // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
+    let found = unsafe {
+        (rd_kafka_message_headers(record.ptr(), &mut headers) == NO_ERROR
+            && rd_kafka_header_get_last(headers, C_HEADER.as_ptr(), &mut value, &mut size) == NO_ERROR
+            && !value.is_null())
+        .then(|| std::slice::from_raw_parts(value.cast(), size))
+    };
+    found.map(Header::decode).transpose()
 }

@@ -1,5 +1,7 @@
 //! What may happen to a topic, its capture and its appliers.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -157,7 +159,10 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
     let folder = tempfile::tempdir().unwrap();
     let forged = folder.path().join("forged");
     std::fs::write(&forged, r#"{"after":{"key":"/evil","value":"eA=="},"op":"c"}"#).unwrap();
-    let produce = |topic| broker.kcat(&["-P", "-p", "0", "-k", "evil", "-t", topic]).arg(&forged).status().unwrap();
+    let header = OsStr::from_bytes(b"not-\xff-utf8=x");
+    let produce = |topic| {
+        broker.kcat(&["-P", "-p", "0", "-k", "evil", "-t", topic, "-H"]).arg(header).arg(&forged).status().unwrap()
+    };
     assert!(produce(&chain.topic).success());
 
     let other = SqliteDb::at(folder.path());
