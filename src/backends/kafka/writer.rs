@@ -6,12 +6,12 @@
 //! After any error the writer is unusable. The next claim makes Kafka end the open transaction, and then reads from the
 //! state whether it was committed.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use foldhash::HashMap;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{self, DeliveryResult, OwnedHeaders};
@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION: Duration = Duration::from_secs(600);
 /// How long the writer waits for answers before it checks whether all have arrived.
-const STEP: Duration = Duration::from_micros(500);
+const STEP: Duration = Duration::from_micros(200);
 /// How often the writer checks whether the topic has lost records or got more partitions.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
@@ -127,7 +127,17 @@ impl Transactions {
                     return Err(self.fault(&lock(&self.producer.context().ends).1.take().unwrap_or(error)));
                 }
             }
-            self.producer.poll(STEP);
+            self.take_answers();
+        }
+    }
+
+    /// Takes the answers for one batch of records, or sleeps if none has arrived. The client's own `poll` rounds its
+    /// timeout down to milliseconds and spins for the rest, which takes a core from the threads that send.
+    fn take_answers(&self) {
+        let unanswered = self.producer.in_flight_count();
+        self.producer.poll(Duration::ZERO);
+        if self.producer.in_flight_count() == unanswered {
+            std::thread::sleep(STEP);
         }
     }
 
@@ -140,7 +150,7 @@ impl Transactions {
     /// client's own `flush` would always take 100 ms.
     fn flush(&self) -> Result<HashMap<i32, i64>> {
         while self.producer.in_flight_count() > 0 {
-            self.producer.poll(STEP);
+            self.take_answers();
         }
         let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().ends));
         failed.map_or(Ok(ends), |error| Err(self.fault(&error)))

@@ -115,17 +115,25 @@ fn produce(records: Vec<OwnedMessage>) -> Duration {
     let producer: BaseProducer = config.create().unwrap();
     producer.send(BaseRecord::to(&topic).key("first").payload("connects")).unwrap();
     producer.flush(PATIENCE).unwrap();
+    // A `poll` with a short timeout would spin, and slow the bare producer down.
+    let take_answers = || {
+        let unanswered = producer.in_flight_count();
+        producer.poll(Duration::ZERO);
+        if producer.in_flight_count() == unanswered {
+            std::thread::sleep(Duration::from_micros(200));
+        }
+    };
     let begun = Instant::now();
     for record in &records {
         let new = BaseRecord::to(&topic).partition(record.partition()).headers(record.headers().unwrap().clone());
         let mut new = new.key(record.key().unwrap()).payload(record.payload().unwrap());
         while let Err((_, again)) = producer.send(new) {
-            producer.poll(Duration::from_millis(1));
+            take_answers();
             new = again;
         }
     }
     while producer.in_flight_count() > 0 {
-        producer.poll(Duration::from_millis(1));
+        take_answers();
     }
     begun.elapsed()
 }
