@@ -197,7 +197,7 @@ fn with_rows(config: Config) -> Result<Config> {
 
 /// Fails if one of the chosen pipelines writes or reads a topic. For the commands of a failover.
 fn without_topics(config: Config) -> Result<Config> {
-    match config.pipelines.iter().find(|pipeline| pipeline.src.is_log() || pipeline.dst.is_log()) {
+    match config.pipelines.iter().find(|pipeline| pipeline.has_topic()) {
         None => Ok(config),
         Some(pipeline) => Err(Error::config(format!(
             "fail over pipeline {}: this command does not work through a topic; choose other pipelines with `-p`, or \

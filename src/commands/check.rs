@@ -296,7 +296,7 @@ impl Findings {
             self.add("dst", Level::Warning, what, "");
         }
         // Several processes share the partitions of a topic.
-        if route.source.log().is_none()
+        if route.source.topic().is_none()
             && let Some(owner) = self.alive(route, record).await
         {
             let what = format!("another process runs the pipeline ({})", owner.0);

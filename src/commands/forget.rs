@@ -44,7 +44,7 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         release(route, sink(route)?, ownership.owner()).await?;
         done.push((pipeline.name.clone(), format!("its records are removed from {}", route.sink.describe())));
         let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
-        done.extend(pipeline.dst.is_log().then(|| (pipeline.name.clone(), stays.to_owned())));
+        done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
         let slot = drop_slot(config, pipeline, route).await;
         done.extend(slot.map(|what| (pipeline.name.clone(), what)));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::backends::endpoint::Log;
+use crate::backends::endpoint::Topic;
 use crate::commands::stopping;
 use crate::engine::report;
 use crate::engine::status::{Shared, State, Status};
@@ -20,7 +20,7 @@ const AFTER_FENCE: Duration = Duration::from_secs(3);
 
 /// One stream's part in the consumer group.
 pub(super) struct Member<'a> {
-    log: &'a dyn Log,
+    topic: &'a dyn Topic,
     assignment: watch::Receiver<Assignment>,
     status: &'a Shared,
     stop: watch::Receiver<bool>,
@@ -28,8 +28,8 @@ pub(super) struct Member<'a> {
 
 impl<'a> Member<'a> {
     /// Joins the group.
-    pub(super) fn join(log: &'a dyn Log, status: &'a Shared, stop: watch::Receiver<bool>) -> Result<Self> {
-        Ok(Self { log, assignment: log.join()?, status, stop })
+    pub(super) fn join(topic: &'a dyn Topic, status: &'a Shared, stop: watch::Receiver<bool>) -> Result<Self> {
+        Ok(Self { topic, assignment: topic.join()?, status, stop })
     }
 
     /// Waits until the slice is assigned to this process. Returns false if the process stops or has left the group.
@@ -93,7 +93,7 @@ impl<'a> Member<'a> {
                 "giving up all partitions of the topic, because this one failed"
             );
         }
-        drop(self.log.leave().await);
+        self.topic.leave().await;
     }
 
     /// Shows a stream that does not run. Keeps only the counters: other processes move the stream on in the meantime.

@@ -79,10 +79,9 @@ impl Route {
         let mut source = open(config, pipeline, Side::Source).map_err(|error| named(error, config, pipeline))?;
         let followed = source.source.take().zip(source.followed.clone());
         source.source = followed.map(through).transpose()?;
-        let whole_source = source.log().map(|log| log.heartbeats()).or_else(|| source.store.clone());
+        let whole_source = source.topic().map(|topic| topic.heartbeats()).or_else(|| source.store.clone());
         // No `promote` ever marks a topic, or a source whose copy is one.
-        let has_log = pipeline.src.is_log() || pipeline.dst.is_log();
-        let source_as_sink = (!has_log).then(|| open_as_sink(config, pipeline)).transpose();
+        let source_as_sink = (!pipeline.has_topic()).then(|| open_as_sink(config, pipeline)).transpose();
         let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
@@ -118,15 +117,15 @@ impl Route {
     ) -> Result<Self> {
         let mut sink = open(config, pipeline, Side::Sink).map_err(|error| named(error, config, pipeline))?;
         // No cluster can run on a topic.
-        let whole_sink = sink.store.clone().filter(|_| !pipeline.dst.is_log());
+        let whole_sink = sink.store.clone().filter(|_| !pipeline.dst.is_topic());
         let slice = pipeline.src.slice();
         if let Some(slice) = slice {
             sink.slice(slice, source.store.clone());
         }
         // A topic holds raw bodies as the other side's backend writes them.
         let (from, to) = match source.layout {
-            Layout::Raw if pipeline.src.is_log() => (sink.backend, sink.backend),
-            Layout::Raw if pipeline.dst.is_log() => (source.backend, source.backend),
+            Layout::Raw if pipeline.src.is_topic() => (sink.backend, sink.backend),
+            Layout::Raw if pipeline.dst.is_topic() => (source.backend, source.backend),
             _ => (source.backend, sink.backend),
         };
         filter(pipeline, &mut source, &mut sink).map_err(|error| named(error, config, pipeline))?;

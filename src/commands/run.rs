@@ -220,12 +220,12 @@ async fn whenever_assigned(
     status: Shared,
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
-    let Some(log) = route.source.log() else { return one(config, index, &mut route, takeover, status, stop).await };
+    let Some(topic) = route.source.topic() else { return one(config, index, &mut route, takeover, status, stop).await };
     // Take no partition from other processes before both sides answer.
     route.local.make()?;
     let mut ended = meet(&mut route, &status, &stop).await.map(drop);
     // Join even after an error: the siblings may have joined, and must leave with this stream.
-    let mut member = Member::join(log.as_ref(), &status, stop)?;
+    let mut member = Member::join(topic.as_ref(), &status, stop)?;
     while ended.is_ok() && member.wait().await {
         let (halt, halted) = watch::channel(false);
         // The group has given up the previous owner, so there is no need to wait for it.
@@ -287,15 +287,15 @@ async fn one(
 /// Runs `pipeline`, and saves every second the time up to which the copy is complete. If the source is lost, `promote`
 /// shows that time. Also passes the lag on through a topic: a capture publishes its own, and an applier adds that.
 async fn noting<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
-    let (applied, filled, clock) = (route.source.log(), route.sink.log(), RealClock::default());
+    let (applied, filled, clock) = (route.source.topic(), route.sink.topic(), RealClock::default());
     let note = async {
         loop {
-            applied.iter().for_each(|log| status.update(|status| status.delay = log.delay(clock.wall())));
+            applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(clock.wall())));
             tokio::time::sleep(NOTE_EVERY).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete, status.consistent) {
                 route.local.note_complete(complete);
-                filled.iter().for_each(|log| log.publish(status.lag.unwrap_or_default(), complete));
+                filled.iter().for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
             }
         }
     };

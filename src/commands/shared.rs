@@ -47,7 +47,7 @@ pub fn is_relayed(pipeline: &Pipeline) -> bool {
 }
 
 fn is_in_reserve(pipeline: &Pipeline) -> bool {
-    pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_log()
+    pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_topic()
 }
 
 /// LIMIT: the share of `memory` for a reader in reserve, relative to [`PARTS`]. The reader only has to be faster than a

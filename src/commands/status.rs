@@ -77,8 +77,8 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
         return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, record.as_ref(), head.as_ref().ok());
-    if let Some(log) = route.source.log() {
-        view.lag_seconds = view.lag_seconds.map(|lag| lag + log.delay(RealClock::default().wall()).as_secs_f64());
+    if let Some(topic) = route.source.topic() {
+        view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(RealClock::default().wall()).as_secs_f64());
     }
     if let Some(record) = record
         && is_moved(&route, &record, REFRESH).await?

@@ -120,11 +120,11 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     if let (Lanes::Fixed(2..), Some(why)) = (lanes, one_lane(&*src, &journal)) {
         return Err(section.wrong("lanes", why));
     }
-    if matches!(lanes, Lanes::Fixed(2..)) && dst.is_log() {
+    if matches!(lanes, Lanes::Fixed(2..)) && dst.is_topic() {
         return Err(section.wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions"));
     }
     let rules = rules::read(section, &*src)?;
-    if src.is_log() && !rules.rename.is_empty() {
+    if src.is_topic() && !rules.rename.is_empty() {
         return Err(section.wrong("rename", "would move keys to other partitions; rename them in the capture"));
     }
     // Like Teleport, treat 0 and less as 1.
@@ -178,6 +178,11 @@ impl Pipeline {
     pub fn has_default_name(&self) -> bool {
         Slice::pipeline(&self.name) == default_name(&*self.src, &*self.dst)
     }
+
+    /// Returns whether the pipeline captures into a topic, or applies one.
+    pub fn has_topic(&self) -> bool {
+        self.src.is_topic() || self.dst.is_topic()
+    }
 }
 
 fn valid_name(name: &str) -> Result<(), String> {
@@ -196,11 +201,11 @@ fn together(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Re
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
-    if src.is_log() && dst.is_log() {
+    if src.is_topic() && dst.is_topic() {
         return Err(section.wrong("dst", "is a topic, like `src`; capture the original source into each topic"));
     }
-    let has_log = src.is_log() || dst.is_log();
-    if src.layout() == Layout::Raw && !src.is_audit() && !has_log && src.backend() != dst.backend() {
+    let has_topic = src.is_topic() || dst.is_topic();
+    if src.layout() == Layout::Raw && !src.is_audit() && !has_topic && src.backend() != dst.backend() {
         let what = format!(
             "are of different types ({} and {}), but `layout: raw` copies only between two of the same type; leave \
              `layout` out to copy Teleport's items",

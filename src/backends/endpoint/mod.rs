@@ -17,7 +17,7 @@ use serde_json::Value;
 use self::facts::Facts;
 pub use self::gone::past;
 pub use self::settings::{Manage, Settings, Side, SourceTraits, Wanted, settings_of};
-pub use self::topic::Log;
+pub use self::topic::Topic;
 use crate::convert::Largest;
 use crate::error::{Error, Result};
 use crate::model::{Backend, Finding, Layout, Promotion, StreamId, Table, Unseen};
@@ -69,8 +69,8 @@ pub(crate) trait Special: Send + Sync {
     /// it with the partitions of a journal, and refuses to write to the store that the journal came from.
     fn identity(&self) -> Fut<'_, Option<String>>;
 
-    /// Returns the side as a log, if it is one.
-    fn log(self: Arc<Self>) -> Option<Arc<dyn Log>> {
+    /// Returns the side as a topic, if it is one.
+    fn topic(self: Arc<Self>) -> Option<Arc<dyn Topic>> {
         None
     }
 

@@ -105,8 +105,8 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         None
     }
 
-    /// Whether the side is a [`super::Log`].
-    fn is_log(&self) -> bool {
+    /// Whether the side is a [`super::Topic`].
+    fn is_topic(&self) -> bool {
         false
     }
 

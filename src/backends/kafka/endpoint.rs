@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::group::Group;
@@ -13,7 +14,7 @@ use super::source::{KafkaSource, Partition};
 use super::store::{Heartbeats, KafkaStore, Role};
 use super::topic::Topic;
 use super::{BACKEND, admin, convert, lock};
-use crate::backends::endpoint::{Endpoint, Log, Side, Special, Wanted};
+use crate::backends::endpoint::{self, Endpoint, Side, Special, Wanted};
 use crate::convert::columns::ItemColumns;
 use crate::error::{Error, Result};
 use crate::model::{Assignment, Finding, Layout, Micros, Slice};
@@ -91,10 +92,12 @@ impl Special for TopicSide {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             let Role::Applier(partition) = role else { return topic.read().map(|_| Vec::new()) };
-            let delay = partition.state()?.delay(jiff::Timestamp::now().as_microsecond());
+            let state = partition.state()?;
+            let delay = state.delay(jiff::Timestamp::now().as_microsecond());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
             let mut found: Vec<_> = admin::grown(topic, partitions).into_iter().collect();
-            found.extend(partition.whole().err().map(|error| Finding::warning(error.to_string(), "")));
+            found
+                .extend(partition.refuse_incomplete(&state).err().map(|error| Finding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
                 let what = format!("topic {} is more than ten seconds behind its source", topic.options.topic);
                 found.push(Finding::warning(what, "check that its capture runs, and that both clocks are right"));
@@ -103,12 +106,12 @@ impl Special for TopicSide {
         })
     }
 
-    fn log(self: Arc<Self>) -> Option<Arc<dyn Log>> {
+    fn topic(self: Arc<Self>) -> Option<Arc<dyn endpoint::Topic>> {
         Some(self)
     }
 }
 
-impl Log for TopicSide {
+impl endpoint::Topic for TopicSide {
     fn publish(&self, lag: Duration, complete: Micros) {
         if let Role::Capture(catalog) = &self.role {
             lock(&catalog.progress).replace((lag, complete));
@@ -133,13 +136,12 @@ impl Log for TopicSide {
         Ok(group.assignment(partition.index))
     }
 
-    fn leave(&self) -> Fut<'_, ()> {
+    fn leave(&self) -> BoxFuture<'_, ()> {
         let group = lock(&self.topic.group).clone();
         Box::pin(async move {
             if let Some(group) = group {
                 group.leave().await;
             }
-            Ok(())
         })
     }
 }

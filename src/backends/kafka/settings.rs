@@ -146,7 +146,7 @@ impl Settings for KafkaSettings {
         self.topic.options.layout
     }
 
-    fn is_log(&self) -> bool {
+    fn is_topic(&self) -> bool {
         true
     }
 

@@ -63,10 +63,16 @@ impl Partition {
     /// Reads the capture's state, and fails unless the partition has every row. A copy from a part of the rows would
     /// remove the others from the destination.
     pub(super) fn whole(&self) -> Result<Arc<State>> {
-        let (state, topic) = (self.state()?, &self.topic);
+        let state = self.state()?;
+        self.refuse_incomplete(&state).map(|()| state)
+    }
+
+    /// Fails unless the partition has every row in `state`.
+    pub(super) fn refuse_incomplete(&self, state: &State) -> Result<()> {
+        let topic = &self.topic;
         let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
         let why = match state.is_whole {
-            true if first <= state.starts[usize::from(self.index)] => return Ok(state),
+            true if first <= state.starts[usize::from(self.index)] => return Ok(()),
             true => "it has lost records; driftless waits until the capture has written them again",
             false => "its capture has not finished copying the source; driftless waits for that",
         };
@@ -213,9 +219,11 @@ impl Follower {
         if header.sequence != self.place.sequence + 1 {
             return Err(self.removed());
         }
-        if header.effect != Effect::Tombstone && self.skip > 0 {
+        if header.effect == Effect::Tombstone {
+            // The record before it has deleted the key.
+        } else if self.skip > 0 {
             self.skip -= 1;
-        } else if header.effect != Effect::Tombstone {
+        } else {
             let table = self.table(header.table, batch)?;
             match header.body(record.payload().unwrap_or_default(), &mut self.scratch)? {
                 Some(body) => batch.push(Op::Put, header.fresh, table, header.key, body, header.at),

@@ -84,10 +84,11 @@ impl Store for KafkaStore {
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
-            if let Role::Applier(partition) = role {
-                partition.state()?;
+            match role {
+                Role::Applier(partition) => drop(partition.state()?),
+                Role::Capture(_) => drop(topic.read()?),
             }
-            tables(topic, &mut topic.read()?)
+            tables(topic, &mut topic.known())
         })
     }
 

@@ -133,7 +133,7 @@ impl Topic {
         if self.cluster.probe.get().is_none() {
             let Options { group, topic, connection, .. } = &self.options;
             let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
-            // A client with a group would look for the group's coordinator at once.
+            // The probe gets no group. With one, it would look for the group's coordinator at once.
             let probe = connection.client(&[("isolation.level", "read_committed")], Context::default())?;
             self.cluster.probe.get_or_init(|| (group, probe));
         }
