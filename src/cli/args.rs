@@ -37,18 +37,21 @@ Examples:
       --to-state postgresql://teleport@db-2/teleport_backend \\
       --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
+/// Each feature, and whether this build has it.
+const FEATURES: [(&str, bool); 7] = [
+    ("buckets", cfg!(feature = "buckets")),
+    ("dynamodb", cfg!(feature = "dynamodb")),
+    ("etcd", cfg!(feature = "etcd")),
+    ("journal", cfg!(feature = "journal")),
+    ("kafka", cfg!(feature = "kafka")),
+    ("postgresql", cfg!(feature = "postgresql")),
+    ("sqlite", cfg!(feature = "sqlite")),
+];
+
 /// Returns the version, the commit, and the features of this build.
 pub fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let features = [
-            ("buckets", cfg!(feature = "buckets")),
-            ("dynamodb", cfg!(feature = "dynamodb")),
-            ("etcd", cfg!(feature = "etcd")),
-            ("journal", cfg!(feature = "journal")),
-            ("postgresql", cfg!(feature = "postgresql")),
-            ("sqlite", cfg!(feature = "sqlite")),
-        ];
-        let features: Vec<&str> = features.iter().filter(|(_, is_there)| *is_there).map(|(name, _)| *name).collect();
+        let features: Vec<&str> = FEATURES.iter().filter(|(_, is_there)| *is_there).map(|(name, _)| *name).collect();
         let commit = option_env!("DRIFTLESS_BUILT_FROM").unwrap_or("debug build");
         format!("{} ({commit}) with {}", env!("CARGO_PKG_VERSION"), features.join(", "))
     });
@@ -454,5 +457,11 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_version_can_name_every_default_feature() {
+        let default = include_str!("../../Cargo.toml").lines().find(|line| line.starts_with("default = ")).unwrap();
+        assert_eq!(default.split('"').skip(1).step_by(2).collect::<Vec<_>>(), FEATURES.map(|(name, _)| name));
     }
 }
