@@ -184,7 +184,9 @@ const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 /// Returns what the copy lacks while it catches up, unless it keeps up or the status already has another reason.
 fn behind(status: &Status) -> Option<String> {
     let is_told = !status.reason.is_empty() || status.refusal.is_some() || !status.silence.is_zero();
-    let is_current = status.consistent && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
+    // After a restart of the pipeline, a lag of zero is from before. The source may be the cause of the restart.
+    let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
+    let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
     if status.state != State::CatchingUp || is_told || is_current {
         return None;
     }
@@ -192,6 +194,7 @@ fn behind(status: &Status) -> Option<String> {
         Some(1) => "1 change was received and is not in the copy yet".to_owned(),
         Some(changes @ 2..) => format!("{changes} changes were received and are not in the copy yet"),
         _ if !status.consistent => "the copy is not complete until it has the newest change of the source".to_owned(),
+        _ if is_unconfirmed => "waiting for the source to report its newest position".to_owned(),
         _ => "the source has changes that have not arrived yet".to_owned(),
     })
 }
@@ -248,6 +251,14 @@ mod tests {
         assert!(writing.reason.ends_with("what was received is still being written to the copy"), "{}", writing.reason);
         let copying = View::from(&Status { state: State::Snapshot, ..away });
         assert_eq!(copying.reason, "the source has not answered for 137 s");
+    }
+
+    #[test]
+    fn restarted_pipeline_is_not_up_to_date_before_its_source_answers() {
+        let lag = Some(Duration::ZERO);
+        let restarted = Status { state: State::CatchingUp, consistent: true, lag, ..Status::default() };
+        assert_eq!(reason(&restarted), "waiting for the source to report its newest position");
+        assert_eq!(reason(&Status { lag: Some(Duration::from_millis(300)), ..restarted }), "");
     }
 
     #[test]
