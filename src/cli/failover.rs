@@ -300,7 +300,7 @@ fn held(contents: &Contents) -> Vec<String> {
 fn text(receipt: &Receipt) -> String {
     let Receipt { pipeline, seconds, contents, promoted_at, .. } = receipt;
     let what = match promoted_at {
-        Some(at) => format!("is the live store since {at}. This command has changed nothing."),
+        Some(at) => format!("is the live store since {at}. This command has changed nothing. At that time:"),
         None => {
             format!("PROMOTED in {seconds:.1} s. The copy is the live store now, and driftless writes nothing there.")
         }

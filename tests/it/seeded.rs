@@ -192,6 +192,7 @@ fn a_destination_without_the_clusters_name_must_hold_an_older_state() {
         let site = Site::new(name, &format!("src: {}\ndst: {}\nsnapshot: diff\n", source.yaml(), sink.yaml()));
         let done = site.run("clone", &[]);
         assert_eq!(done.code, Some(code), "{name}: {}", done.stderr);
+        assert!(code == 0 || done.stderr.contains("of the compared rows have expired"), "{}", done.stderr);
         assert_same(&if code == 0 { source.dump(now_us()) } else { before }, &sink.dump(now_us()));
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct Likeness {
     same: usize,
     /// Rows that the source does not have.
     extra: usize,
+    /// Rows that have expired at the destination, and that the source lacks or has only as expired rows.
+    expired: usize,
 }
 
 impl Likeness {
@@ -40,10 +42,12 @@ impl Likeness {
             let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else { continue };
             let mut others = Lookup::new(source, table, page.rows().map(|row| row.key).collect());
             let mut there = 0;
-            while let Some((_, rows)) = others.next().await? {
+            while let Some((asked, rows)) = others.next().await? {
                 let all: Vec<usize> = (0..rows.len()).collect();
                 let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
                 there += rows.len();
+                let extras = compare::extras(&page, &asked, &rows, converter, now)?;
+                found.expired += extras.iter().filter(|(_, is_expired)| *is_expired).count();
                 found.same += rows.len() - compare::against_sink(&rows, &all, &page, converter, now)?.len();
             }
             found.rows += page.len();
@@ -69,13 +73,14 @@ impl Likeness {
 
 impl std::fmt::Display for Likeness {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { rows, same, extra } = *self;
+        let Self { rows, same, extra, expired } = *self;
         write!(
             f,
             "of {rows} rows that were compared there, {extra} are not in the source and would be removed, {} differ \
              and would be overwritten, and {same} are the same",
             rows - extra - same
-        )
+        )?;
+        if expired > 0 { write!(f, "; {expired} of the compared rows have expired") } else { Ok(()) }
     }
 }
 
@@ -85,7 +90,7 @@ mod tests {
 
     #[test]
     fn copy_with_under_one_percent_equal_rows_is_refused() {
-        let refused = |rows, same| Likeness { rows, same, extra: 0 }.refuse_other_data("s").is_err();
+        let refused = |rows, same| Likeness { rows, same, ..Likeness::default() }.refuse_other_data("s").is_err();
         assert!(refused(1000, 9) && refused(1, 0));
         assert!(!refused(1000, 10) && !refused(1, 1) && !refused(0, 0));
     }
