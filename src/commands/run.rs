@@ -23,7 +23,7 @@ use crate::commands::shared::{Reader, is_relayed, leader};
 use crate::commands::status::inspect;
 use crate::commands::view::View;
 use crate::commands::work;
-use crate::commands::{opposite, pair, stopping};
+use crate::commands::{opposite, owner, pair, stopping};
 use crate::config::Config;
 use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::diff::tally::Tally;
@@ -223,7 +223,12 @@ async fn whenever_assigned(
     let Some(topic) = route.source.topic() else { return one(config, index, &mut route, takeover, status, stop).await };
     // Take no partition from other processes before both sides answer.
     route.local.make()?;
-    let mut ended = meet(&mut route, &status, &stop).await.map(drop);
+    let met = meet(&mut route, &status, &stop).await;
+    // If another process owns this folder, the folder must keep naming the sides of that process.
+    if let (Ok(Some(())), Ok(Some(_ownership))) = (&met, owner::acquire(&route.local)) {
+        route.local.note_sides(&route.sides());
+    }
+    let mut ended = met.map(drop);
     // Join even after an error: the siblings may have joined, and must leave with this stream.
     let mut member = Member::join(topic.as_ref(), &status, stop)?;
     while ended.is_ok() && member.wait().await {
@@ -254,6 +259,7 @@ async fn one(
     if meet_unless_asked(route, &status, &stop).await.map_err(named)?.is_none() {
         return Ok(());
     }
+    route.local.note_sides(&route.sides());
     let (requests, mut repairs) = mpsc::channel(1);
     let control = Server::bind(&route.local)?;
     let owner = ownership.owner().clone();
@@ -352,7 +358,6 @@ async fn meet(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) 
                 if tried > 0 {
                     tracing::info!(stream = %route.stream, "the source and the destination answer");
                 }
-                route.local.note_sides(&route.sides());
                 return Ok(Some(()));
             }
         };

@@ -167,6 +167,14 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
 
     let other = SqliteDb::at(folder.path());
     let copied = site("apply", &broker.yaml(&chain.topic, ", partitions: 3"), &other.yaml(), "");
+    // First the operator forgets to give the copied file its own `state_dir`.
+    let stray = site("stray", "", "", "");
+    let [theirs, ours] = [&copied, &chain.applier].map(|site| site.folder().join("state").display().to_string());
+    std::fs::write(stray.config(), std::fs::read_to_string(copied.config()).unwrap().replace(&theirs, &ours)).unwrap();
+    let straying = stray.start("run", &[]);
+    stray.wait("it stands by", PATIENCE, || stray.log().contains("runs a pipeline of this name"));
+    assert!(straying.stop(PATIENCE).success());
+    chain.applier.done("status", &[]);
     let _copied = copied.start("run", &[]);
     chain.change(1);
     chain.until_equal();
