@@ -141,16 +141,6 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
 /// The key that Microsoft has published for the account of its emulator.
 const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
-/// Renames the empty header with which the client of GCS sends no token, because the S3 server would refuse it.
-fn without_token(request: &mut [u8]) {
-    const HEADER: &[u8] = b"\r\nauthorization: Bearer";
-    if let Some(at) = request.windows(HEADER.len()).take(4096).position(|bytes| bytes == HEADER) {
-        request[at + 2] = b'x';
-    }
-}
-
-/// No emulator at hand has the XML API of GCS. It works like S3 without a signature, so a public bucket stands in for
-/// GCS. That bucket ignores the conditions of GCS.
 #[test]
 fn other_clouds_pass_recordings_on_at_full_size() {
     let (s3, port) = (S3::start(), port::free());
@@ -165,15 +155,12 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     let container = format!(":azureblob,use_emulator=true,endpoint='http://{account}':session");
     rclone(&["mkdir", &container]);
     ["first", "google"].iter().for_each(|bucket| s3.create(bucket));
-    let public = json!({"Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": ["arn:aws:s3:::google", "arn:aws:s3:::google/*"]}]});
-    s3.call("put_bucket_policy", &json!({"Bucket": "google", "Policy": public.to_string()}));
     // Azure lists 5 000 names in one page.
     fill(&s3.folder("first"), 5_100, 20);
     s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
-    let (azure, google) = (
-        format!("azblob-http://{account}"),
-        format!("gs://google?path=records&endpoint=http://127.0.0.1:{}", port::relay(s3.port, without_token)),
-    );
+    let (mut gcs, gcs_port) = s3.as_gcs();
+    let (azure, google) =
+        (format!("azblob-http://{account}"), format!("gs://google?path=records&endpoint=http://127.0.0.1:{gcs_port}"));
     for pair in [[s3.uri("first"), azure.clone()], [azure, google.clone()], [google, s3.uri("last")]] {
         let site = site(
             "clouds",
@@ -185,6 +172,8 @@ fn other_clouds_pass_recordings_on_at_full_size() {
     }
     assert!(rclone(&["lsf", &container]).contains(&format!("{0}\n{0}.metadata\n", session(0))));
     assert_same(&s3.remote("first"), &s3.remote("last"));
-    server.kill().and_then(|()| server.wait()).unwrap();
-    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite and the client of GCS: equal by rclone");
+    for server in [&mut server, &mut gcs] {
+        server.kill().and_then(|()| server.wait()).unwrap();
+    }
+    figure("9.6", "other-clouds", "5 102 objects from S3 through Azurite and a stand-in for GCS: equal by rclone");
 }

@@ -27,7 +27,7 @@ pub fn address() -> std::net::SocketAddr {
 }
 
 /// Starts a proxy to the port `target`, and returns its own port. It calls `each` with every piece of a request.
-pub fn relay(target: u16, each: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
+pub fn relay(target: u16, each: impl Fn(&[u8]) + Clone + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -39,7 +39,7 @@ pub fn relay(target: u16, each: impl Fn(&mut [u8]) + Clone + Send + 'static) -> 
             std::thread::spawn(move || {
                 let mut buffer = vec![0; 64 << 10];
                 while let Ok(count @ 1..) = client.read(&mut buffer) {
-                    each(&mut buffer[..count]);
+                    each(&buffer[..count]);
                     drop(server.write_all(&buffer[..count]));
                 }
                 drop(server.shutdown(Shutdown::Both));

@@ -93,6 +93,15 @@ impl S3 {
         Self { child: serve(folder.path(), port, region), folder, port, region, boto }
     }
 
+    /// Starts a proxy through which this server answers the client of GCS. Returns the proxy and its port.
+    pub fn as_gcs(&self) -> (Child, u16) {
+        let (port, mut proxy) = (super::port::free(), Command::new("setpriv"));
+        proxy.args(["--pdeathsig=KILL", super::dynamodb::python(), "-c", include_str!("gcs.py")]);
+        let child = proxy.args([&port.to_string(), &self.port.to_string(), SECRET]).spawn().unwrap();
+        until("the stand-in for GCS listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        (child, port)
+    }
+
     /// Kills the server.
     pub fn kill(&mut self) {
         drop(self.child.kill());
