@@ -29,6 +29,8 @@ use run::{Report, Run};
 const FIXED: u64 = 300;
 /// LIMIT: more seeds, which are new with every commit.
 const OF_THE_COMMIT: u64 = 100;
+/// LIMIT: failing seeds after which a run ends. A stuck engine makes each of them slow.
+const FAILURES: usize = 3;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
@@ -80,7 +82,9 @@ fn every_seed_keeps_the_promises() {
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
+                    && failed.lock().unwrap().len() < FAILURES
+                {
                     match one(seed, trace) {
                         Ok(report) => total.lock().unwrap().add(&report),
                         Err(why) => {
@@ -93,6 +97,6 @@ fn every_seed_keeps_the_promises() {
         }
     });
     let (total, failed) = (total.into_inner().unwrap(), failed.into_inner().unwrap());
+    assert!(failed.is_empty(), "these seeds failed, and later ones may not have run: {failed:?}");
     println!("{} seeds in {:.1}s: {total:?}", seeds.len(), begun.elapsed().as_secs_f64());
-    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), seeds.len());
 }
