@@ -135,7 +135,7 @@ fn entry_line(journal: &str, entry: &Entry<'_>, values: bool) -> String {
             What::Note { note, time: time(at), snapshot, why, places: places_value(places) }
         }
     };
-    serde_json::to_string(&Line { journal, what }).expect("lines are plain data with text keys")
+    serde_json::to_string(&Line { journal, what }).expect("a line of output can always be written as JSON")
 }
 
 fn places_value(places: &Checkpoint) -> Value {

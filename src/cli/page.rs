@@ -24,7 +24,7 @@ pub struct Shown<'p> {
     pub sides: &'p [String; 2],
     /// Why an operator cannot rely on the copy; `None` if the pipeline is ready.
     pub unready: Option<String>,
-    /// What it did in the last hours.
+    /// What the pipeline did in the last hours.
     pub history: &'p History,
 }
 

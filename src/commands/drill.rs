@@ -341,8 +341,8 @@ fn made(copy: &Contents, running: &Contents) -> Option<String> {
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
     (!kinds.is_empty()).then(|| {
         format!(
-            "the auth server made these authorities, which the copy lacks: {}; that is normal if its version is newer \
-             than that of your cluster",
+            "the auth server created these certificate authorities, which the copy lacks: {}; that is normal if its \
+             version is newer than that of your cluster",
             kinds.join(", ")
         )
     })

@@ -59,7 +59,7 @@ fn refuse_shared(config: &Config, pipeline: &Pipeline) -> Result<()> {
     }
     let all: Vec<String> = pipeline.shares.iter().map(|name| format!("-p {name}")).collect();
     Err(Error::config(format!(
-        "drop the slot of {}: other pipelines also use it: {}; to drop it anyway, name them all: `{}`; to give up \
+        "drop the slot of {}: other pipelines also use it: {}; to drop it anyway, name them all: `{}`; to stop \
          only this pipeline, remove it from the configuration",
         pipeline.name,
         others.join(", "),

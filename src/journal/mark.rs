@@ -26,7 +26,7 @@ const LENGTH: usize = 36;
 pub(super) struct Mark {
     /// The sequence of the last durable frame.
     pub(super) sequence: u64,
-    /// The first sequence of the segment that holds this frame.
+    /// The segment that holds this frame, named by its first sequence number.
     pub(super) segment: u64,
     /// The offset in that segment at which the frame ends.
     pub(super) end: u64,

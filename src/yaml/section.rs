@@ -250,7 +250,7 @@ impl<'a> Section<'a> {
         found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
     }
 
-    /// Reads the key `layout` of a backend that holds no audit events.
+    /// Reads the setting `layout` of a backend that holds no audit events.
     #[cfg_attr(not(any(feature = "etcd", feature = "sqlite")), allow(dead_code, reason = "only these two call it"))]
     pub(crate) fn layout(&self) -> Result<Layout> {
         let what = "can be `audit` only for dynamodb and postgresql; Teleport stores no audit events in this type";
@@ -277,7 +277,8 @@ impl<'a> Section<'a> {
         let mut texts = Vec::with_capacity(nodes.len());
         for node in nodes {
             let Value::Text(text) = &node.value else {
-                let what = format!("`{key}`{} must be {EXPECTED}, found {} in it", self.place, node.value.name());
+                let what =
+                    format!("`{key}`{} must be {EXPECTED}, but its list contains {}", self.place, node.value.name());
                 return Err(self.context.error(node.line, what));
             };
             texts.push(self.expand(key, text)?);

@@ -212,7 +212,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ),
         ("name: ../x\n", "line 3: `name` must begin with a letter or digit"),
         ("name: 7\n", "line 3: `name` must be text, found a number; put it in quotes"),
-        ("exclude: [/a, 3]\n", "line 3: `exclude` must be a list of texts, found a number in it"),
+        ("exclude: [/a, 3]\n", "line 3: `exclude` must be a list of texts, but its list contains a number"),
         ("exclude: ['']\n", "line 3: `exclude` holds an empty prefix, which would leave out everything"),
         ("journal: yes\n", "line 3: `journal` must be a map of keys, found a truth value"),
         (

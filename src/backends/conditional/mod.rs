@@ -89,7 +89,7 @@ pub trait Records: Send + Sync + 'static {
     /// Reads everything that is recorded about `stream`; `None` if there is nothing.
     fn read(&self, stream: &StreamId) -> impl Future<Output = Result<Option<Known<Self::Own>>>> + Send;
 
-    /// Finds the other streams that write to the place of `stream`.
+    /// Finds the other streams that write to the same table or prefix as `stream`.
     fn neighbours(&self, stream: &StreamId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
 
     /// Whether the data that the stream has written is gone, although its positions are still there.

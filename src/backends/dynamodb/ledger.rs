@@ -147,7 +147,7 @@ pub fn beat(division: &str, lane: u16) -> String {
     format!("beat/{division}/{lane}")
 }
 
-/// Returns the sort key of one slot of a lane's positions.
+/// Returns the sort key of the item that holds part number `slot` of a lane's checkpoint.
 pub fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
 }

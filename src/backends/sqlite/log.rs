@@ -60,7 +60,7 @@ impl Place {
     /// The position before the first row of a generation.
     pub const BEFORE: Self = Self { id: 0, created: time::FIRST, seen: None };
 
-    /// Returns the text of the position: the boundary bytes of a [`Position::At`](crate::model::Position::At).
+    /// Returns the position as text, in the form that a checkpoint stores.
     pub fn text(&self) -> String {
         let place = format!("{:020}/{}", self.id, time::fixed(self.created));
         match self.seen {

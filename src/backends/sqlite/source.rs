@@ -34,7 +34,7 @@ use crate::source::{Fut, Source, Tail};
 #[derive(Default)]
 pub(super) struct Known {
     pub(super) generation: u64,
-    /// Whether a position was lost: the next pin then begins a new generation.
+    /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
     pub(super) lost: bool,
     /// The tail's position, and when the tail last saw the log end there. `None` while no tail is open.
     pub(super) place: Option<(Place, Option<Instant>)>,

@@ -80,7 +80,9 @@ impl Plan {
         assign(sources, &mut options, &mut chosen, inherit);
         if let Some(unused) = options.first() {
             let name = unused.name();
-            return Err(Error::config(format!("read `--to-audit`: no audit store is left for {name}; {AUDIT_ROUTES}")));
+            return Err(Error::config(format!(
+                "read `--to-audit`: the cluster has no further audit store to copy to {name}; {AUDIT_ROUTES}"
+            )));
         }
         assign(sources, &mut standby, &mut chosen, |dst, _| dst);
         // A store without a destination also takes a number. So no pipeline changes its name when you add that one.

@@ -312,9 +312,7 @@ impl Drop for InUse<'_> {
 }
 
 fn ended() -> Error {
-    Error::transient(
-        "follow the source directly: its history has reached half of `max_retained`; continuing through the journal",
-    )
+    Error::transient("the source keeps more than half of `max_retained` for this pipeline; switching to the journal")
 }
 
 /// The tail that a pipeline gets for a direct stream.

@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub enum Say {
     /// Nothing until this time.
     Wait(Instant),
-    /// Ask the watch how far it is, and the cluster for its newest revision.
+    /// Request the watch's progress and the cluster's newest revision.
     Ask,
     /// Open another watch, for this reason.
     GiveUp(&'static str),
