@@ -374,7 +374,7 @@ impl Etcd {
 
     /// All keys under a prefix, as they are stored.
     pub fn dump(&self, prefix: &str) -> Vec<Stored> {
-        let said = self.ctl(&["get", "--prefix", prefix, "-w", "json"]);
+        let said = self.ctl(&["get", "--prefix", prefix, "-w", "json", "--command-timeout=300s"]);
         let said: Value = serde_json::from_str(&said).unwrap();
         let bytes = |value: &Value| STANDARD.decode(value.as_str().unwrap_or_default()).unwrap();
         let stored = |kv: &Value| Stored {
