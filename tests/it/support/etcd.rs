@@ -161,6 +161,8 @@ impl Etcd {
             .chain(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
             .chain(["--initial-cluster", cluster, "--logger", "zap", "--log-level", "warn"])
             .chain((!setup.durable).then_some("--unsafe-no-fsync"))
+            // Two versions of a million items exceed the default of 2 GiB.
+            .chain(super::scale::full().then_some("--quota-backend-bytes=8000000000"))
             .map(str::to_owned)
             .collect();
         if let Some(certificates) = setup.certificates {
