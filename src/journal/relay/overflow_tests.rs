@@ -55,7 +55,7 @@ async fn journal_relieves_a_strained_source_while_the_sink_hangs() {
     assert_eq!(source.with(|state| state.opened.clone()), [0, 7]);
     let ended = tokio::time::timeout(LONG, tail.next()).await.unwrap().map(drop).unwrap_err();
     assert_eq!(ended.fault(), Fault::Transient);
-    assert!(ended.to_string().contains("continuing through the journal"), "{ended}");
+    assert!(ended.to_string().contains("switching to the journal"), "{ended}");
     tail.release(&at(20)).await.unwrap();
     drop(tail);
     // The changes that were in flight have reached the destination.
