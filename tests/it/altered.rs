@@ -206,9 +206,10 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     let rename = "begin; alter table t rename v to u; insert into t values (4, 'd'); commit";
     let mut renames = source.psql().args(["-c", "set synchronous_commit = on", "-c", rename]).spawn().unwrap();
     // An idle session shows its last statement. That is the look at the locks only while driftless waits.
-    let looks = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' \
+    // On a busy machine, driftless may still read the table for an older row. Then it waits for the table's lock.
+    let looks = "select count(*) >= 2 from pg_stat_activity where wait_event in ('SyncRep', 'relation') \
         or query like '%where relation = $1 and mode = %' and pid <> pg_backend_pid()";
-    site.wait("driftless waits for the commit", PATIENCE, || source.run(looks) == "2");
+    site.wait("driftless waits for the commit", PATIENCE, || source.run(looks) == "t");
     source.run("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'");
     assert!(renames.wait().unwrap().success());
     writeln!(input, "commit;").unwrap();

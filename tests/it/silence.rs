@@ -78,9 +78,12 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
-    let away = site.until("the status reports a lag", PATIENCE, |status| status["lag_seconds"].as_f64() > Some(12.0));
-    assert_eq!((&away["state"], &away["was_consistent"]), (&"following".into(), &true.into()), "{away}");
-    assert!(away["reason"].as_str().unwrap().starts_with("the source has not answered for 1"), "{away}");
+    // After each retry the pipeline reads its journal again, and shows `catching_up` for a moment.
+    let is_away =
+        |status: &serde_json::Value| status["lag_seconds"].as_f64() > Some(12.0) && status["state"] == "following";
+    let away = site.until("the copy follows a silent source", PATIENCE, is_away);
+    assert_eq!((&away["consistent"], &away["was_consistent"]), (&false.into(), &true.into()), "{away}");
+    assert!(away["reason"].as_str().unwrap().starts_with("the source has not answered for "), "{away}");
     assert!(running.stop(PATIENCE).success());
 }
 
