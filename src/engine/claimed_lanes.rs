@@ -264,9 +264,11 @@ impl<'a> ClaimedLanes<'a> {
         let complete =
             self.pipeline.status.lag().age(now).map(|age| self.pipeline.clock.wall() - age.as_micros() as Micros);
         let (silence, passed) = (self.pipeline.status.lag().silence(now), frontier.has_passed(self.newest.0));
-        let drained = if self.is_open { !self.is_busy() } else { passed };
+        // A journal opens even if its source is lost. So after a silence, only a change shows that more may arrive.
+        let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
+        let drained = if may_arrive { !self.is_busy() } else { passed };
         let status = self.pipeline.status.update(|status| {
-            (status.drained, status.unheard) = (drained, drained || !self.is_open);
+            (status.drained, status.unheard) = (drained, drained || !may_arrive);
             status.silence = if status.unheard { silence } else { Duration::ZERO };
             status.changes = changes;
             status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);

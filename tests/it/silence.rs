@@ -5,6 +5,8 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
+
 use crate::support::etcd::{Proxy, Weather};
 use crate::support::pg;
 use crate::support::program::{Running, Site};
@@ -78,12 +80,24 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
-    // After each retry the pipeline reads its journal again, and shows `catching_up` for a moment.
-    let is_away =
-        |status: &serde_json::Value| status["lag_seconds"].as_f64() > Some(12.0) && status["state"] == "following";
-    let away = site.until("the copy follows a silent source", PATIENCE, is_away);
-    assert_eq!((&away["consistent"], &away["was_consistent"]), (&false.into(), &true.into()), "{away}");
-    assert!(away["reason"].as_str().unwrap().starts_with("the source has not answered for "), "{away}");
+    let lag = |status: &Value| status["lag_seconds"].as_f64().unwrap();
+    let first = site.until("the status reports a lag", PATIENCE, |status| lag(status) > 12.0);
+    assert!(first["reason"].as_str().unwrap().starts_with("the source has not answered for 1"), "{first}");
+    let assert_away = |status: &Value| {
+        let shown = json!([status["state"], status["consistent"], status["was_consistent"]]);
+        assert_eq!(shown, json!(["following", false, true]), "{status}");
+        assert!(status["reason"].as_str().unwrap().starts_with("the source has not answered for "), "{status}");
+    };
+    assert_away(&first);
+    // Each retry begins a session, which opens the journal again. That must not look like news from the source.
+    let retried = site.until("the pipeline retries", PATIENCE, |status| {
+        assert_away(status);
+        status["epoch"] != first["epoch"]
+    });
+    site.until("the new session has published its status", PATIENCE, |status| {
+        assert_away(status);
+        lag(status) > lag(&retried) + 2.0
+    });
     assert!(running.stop(PATIENCE).success());
 }
 
