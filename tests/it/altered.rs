@@ -202,14 +202,14 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     site.wait("the table is locked", PATIENCE, || sink.run(held) == "1");
     source.run("insert into t values (2, 'b')");
     source.run("insert into t values (3, 'c')");
+    site.until("driftless has read both rows", PATIENCE, |status| status["lag_changes"] == 2);
     // The server sends this transaction, but the catalog shows the old name until its commit has ended.
     let rename = "begin; alter table t rename v to u; insert into t values (4, 'd'); commit";
     let mut renames = source.psql().args(["-c", "set synchronous_commit = on", "-c", rename]).spawn().unwrap();
     // An idle session shows its last statement. That is the look at the locks only while driftless waits.
-    // On a busy machine, driftless may still read the table for an older row. Then it waits for the table's lock.
-    let looks = "select count(*) >= 2 from pg_stat_activity where wait_event in ('SyncRep', 'relation') \
+    let looks = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' \
         or query like '%where relation = $1 and mode = %' and pid <> pg_backend_pid()";
-    site.wait("driftless waits for the commit", PATIENCE, || source.run(looks) == "t");
+    site.wait("driftless waits for the commit", PATIENCE, || source.run(looks) == "2");
     source.run("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'");
     assert!(renames.wait().unwrap().success());
     writeln!(input, "commit;").unwrap();
