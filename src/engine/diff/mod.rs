@@ -3,6 +3,7 @@
 pub mod compare;
 pub mod key_digest;
 pub mod lookup;
+mod merge;
 pub mod pages;
 pub mod tally;
 pub mod verify;

@@ -1,5 +1,7 @@
 //! Proves that two stores are equal while both may change. Only reads, in constant memory.
 //!
+//! Scans both stores at the same time and merges their pages. A key whose rows do not match is a *suspect*.
+//!
 //! A key counts as different only if two looks in a row find the same difference. In each look, the source's row must
 //! be the same before and after the copy has caught up. So each look requests the source's head, and waits until the
 //! *frontier* covers it. The frontier is the checkpoint up to which the sink has all changes. One look is not enough: a
@@ -13,16 +15,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
+use tokio::sync::mpsc;
 
 use crate::convert::Converter;
 use crate::engine::clock::Clock;
 use crate::engine::diff::compare::{self, Difference};
 use crate::engine::diff::lookup::Lookup;
+use crate::engine::diff::merge::{self, Finished, Page};
 use crate::engine::diff::pages::Pages;
 use crate::error::{Error, Fault, Result};
-use crate::model::{Batch, Checkpoint, Micros, Row, StreamId, Table, Unseen};
+use crate::model::{Checkpoint, Micros, Row, StreamId, Table, Unseen};
 use crate::sink::Sink;
-use crate::source::Source;
+use crate::source::{Fut, Source};
 use crate::store::{Range, Store};
 use crate::telemetry::waits::Waiting;
 
@@ -33,8 +37,8 @@ const LOOKS: u32 = 10;
 /// only every two seconds.
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// LIMIT: bytes of a page. Up to four pages are in memory.
-const PAGE_BYTES: usize = 256 << 10;
+/// LIMIT: bytes of a page. Each side has two pages in memory: one is compared while the next is read.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// The two sides of a comparison.
 pub struct Sides {
@@ -109,9 +113,12 @@ impl Verdict {
 pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) + Send)) -> Result<Verdict> {
     let mut verdict = Verdict { live: sides.live, ..Verdict::default() };
     let ranges = sides.source_store.ranges(1).await?;
+    let mut sink_ranges = sides.sink_store.ranges(1).await?;
     let mut refused = Vec::new();
     for range in &ranges {
-        match compare_rows(sides, range, show, progress, &mut verdict).await {
+        let of_sink = sink_ranges.iter().position(|of_sink| of_sink.table.name == range.table.name);
+        let of_sink = of_sink.map(|index| sink_ranges.remove(index));
+        match compare_ranges(sides, &range.table, [Some(range), of_sink.as_ref()], show, progress, &mut verdict).await {
             Err(error) if error.fault() == Fault::Refused => refused.push((&range.table.name, error)),
             compared => compared?,
         }
@@ -121,16 +128,11 @@ pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) +
     {
         return Err(error);
     }
+    // The sink may divide a table into more ranges than the source does.
     let tables = sides.source_store.tables().await?;
-    for range in sides.sink_store.ranges(1).await? {
-        let Some(table) = tables.iter().find(|table| table.name == range.table.name) else { continue };
-        if refused.iter().any(|(name, _)| **name == table.name) {
-            continue;
-        }
-        let mut pages = Pages::new(sides.sink_store.as_ref(), &range, PAGE_BYTES);
-        while let Some(page) = pages.next().await? {
-            let suspects = suspects_of_sink(sides, table, &page).await?;
-            judge(sides, table, suspects, show, &mut verdict).await?;
+    for range in sink_ranges.iter().filter(|range| refused.iter().all(|(name, _)| **name != range.table.name)) {
+        if let Some(table) = tables.iter().find(|table| table.name == range.table.name) {
+            compare_ranges(sides, table, [None, Some(range)], show, progress, &mut verdict).await?;
         }
     }
     let unseen = |(name, error): (&String, Error)| Unseen {
@@ -142,47 +144,83 @@ pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) +
     Ok(verdict)
 }
 
-/// Compares the source's rows in a range with the sink.
-async fn compare_rows(
+/// Compares all rows in a range of the source and in a range of the sink. `table` is the source's table of both.
+async fn compare_ranges(
     sides: &Sides,
-    range: &Range,
+    table: &Arc<Table>,
+    [of_source, of_sink]: [Option<&Range>; 2],
     show: usize,
     progress: &mut (dyn FnMut(u64) + Send),
     verdict: &mut Verdict,
 ) -> Result<()> {
-    let mut pages = Pages::new(sides.source_store.as_ref(), range, PAGE_BYTES);
-    while let Some(page) = pages.next().await? {
-        let suspects = suspects_of_source(sides, &range.table, &page).await?;
-        if !range.table.goes_along() {
-            verdict.compared += page.len() as u64;
-            for row in page.rows() {
-                verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
+    let (source_scan, mut sources) = scan(sides.source_store.as_ref(), of_source);
+    let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), of_sink);
+    let compared = async {
+        let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
+        while let Some(finished) = merge::step(&mut source, &mut sink, sides.converter.as_ref(), sides.clock.wall())? {
+            match finished {
+                Finished::Source(page) => {
+                    if !table.goes_along() {
+                        verdict.compared += page.rows.len() as u64;
+                        for row in page.rows.rows() {
+                            verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
+                        }
+                    }
+                    progress(verdict.compared);
+                    judge(sides, table, suspects_of_source(sides, table, page).await?, show, verdict).await?;
+                    source = sources.recv().await;
+                }
+                Finished::Sink(page) => {
+                    judge(sides, table, suspects_of_sink(sides, table, page).await?, show, verdict).await?;
+                    sink = sinks.recv().await;
+                }
             }
         }
-        progress(verdict.compared);
-        judge(sides, &range.table, suspects, show, verdict).await?;
-    }
-    Ok(())
+        Ok(())
+    };
+    // The scans run while the comparison waits, so no store is left with an answer that is half read.
+    tokio::try_join!(source_scan, sink_scan, compared).map(drop)
 }
 
-async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: &Batch) -> Result<Vec<Suspect>> {
-    let mut others = Lookup::new(sides.sink_store.as_ref(), table, page.rows().map(|row| row.key).collect());
-    let mut suspects = Vec::new();
-    while let Some((asked, held)) = others.next().await? {
-        let found = compare::against_sink(page, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
-        suspects.extend(found.into_iter().map(|(index, _)| Suspect::new(page.row(index).key)));
-    }
-    Ok(suspects)
+/// Returns a future that reads a range one page ahead of the comparison, and the receiver of these pages.
+fn scan<'a>(store: &'a dyn Store, range: Option<&'a Range>) -> (Fut<'a, ()>, mpsc::Receiver<Page>) {
+    let (sender, receiver) = mpsc::channel(1);
+    let scanned = async move {
+        let Some(range) = range else { return Ok(()) };
+        let mut pages = Pages::new(store, range, PAGE_BYTES);
+        while let Ok(room) = sender.reserve().await
+            && let Some(rows) = pages.next().await?
+        {
+            room.send(Page::new(rows));
+        }
+        Ok(())
+    };
+    (Box::pin(scanned), receiver)
 }
 
-async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: &Batch) -> Result<Vec<Suspect>> {
-    let mut others = Lookup::new(sides.source_store.as_ref(), table, page.rows().map(|row| row.key).collect());
-    let mut suspects = Vec::new();
+/// Returns the suspects in a page of the source. Looks up the rows that the sink's scan has not shown in time.
+async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
+    let ((unpaired, keys), mut suspects) = (page.unpaired(), page.differing.clone());
+    let mut others = Lookup::new(sides.sink_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
-        let found = compare::extras(page, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
+        let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
+        let found = compare::against_sink(&page.rows, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
+        // The sink's scan finds the extra rows. They must not count twice.
+        suspects.extend(found.into_iter().filter(|(_, found)| *found != Difference::Extra).map(|(index, _)| index));
+    }
+    Ok(suspects.into_iter().map(|index| Suspect::new(page.rows.key(index))).collect())
+}
+
+/// Returns the suspects in a page of the sink. Looks up the rows that the source's scan has not shown in time.
+async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
+    let ((unpaired, keys), mut suspects) = (page.unpaired(), Vec::new());
+    let mut others = Lookup::new(sides.source_store.as_ref(), table, keys);
+    while let Some((asked, held)) = others.next().await? {
+        let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
+        let found = compare::extras(&page.rows, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
         // An expired row counts as absent on both sides.
         let extras = found.into_iter().filter(|(_, expired)| !expired);
-        suspects.extend(extras.map(|(index, _)| Suspect::new(page.row(index).key)));
+        suspects.extend(extras.map(|(index, _)| Suspect::new(page.rows.key(index))));
     }
     Ok(suspects)
 }
@@ -365,7 +403,7 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
 mod tests {
     use super::*;
     use crate::backends::memory;
-    use crate::model::Op;
+    use crate::model::{Batch, Op};
 
     #[test]
     fn single_difference_of_a_changing_row_does_not_count() {
