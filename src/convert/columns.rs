@@ -5,8 +5,7 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64_simd::STANDARD;
 use serde_json::Value;
 
 use crate::error::{Error, Result};
@@ -79,7 +78,7 @@ pub trait Columns: Send + Sync {
 
 /// Returns the value of a column of [`Type::Bytes`].
 pub fn bytes(bytes: &[u8]) -> Value {
-    STANDARD.encode(bytes).into()
+    STANDARD.encode_to_string(bytes).into()
 }
 
 /// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 become `base64:` and their base64. So does
@@ -87,7 +86,7 @@ pub fn bytes(bytes: &[u8]) -> Value {
 pub fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with("base64:") => text.into(),
-        _ => format!("base64:{}", STANDARD.encode(bytes)).into(),
+        _ => format!("base64:{}", STANDARD.encode_to_string(bytes)).into(),
     }
 }
 

@@ -95,3 +95,7 @@ fn both_postgresql_servers_have_logical_wal() {
         assert_eq!(server.psql("postgres", "show wal_level"), "logical");
     }
 }
+
+/// The program's allocator, because some proofs measure the library inside this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

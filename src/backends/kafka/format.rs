@@ -19,10 +19,13 @@ use crate::convert::columns::{Columns, Description, Type};
 use crate::error::{Error, Result};
 use crate::model::{Micros, Op, Row};
 
-/// The name of driftless' own header.
-pub(super) const HEADER: &str = "__driftless";
-/// [`HEADER`] for librdkafka.
+/// The name of driftless' own header, for librdkafka.
 pub(super) const C_HEADER: &CStr = c"__driftless";
+/// [`C_HEADER`] as text.
+pub(super) const HEADER: &str = match C_HEADER.to_str() {
+    Ok(name) => name,
+    Err(_) => panic!("the name of the header must be UTF-8"),
+};
 const VERSION: u8 = 1;
 
 /// The field of a key in which Debezium names the table, if several tables share a topic.
@@ -220,11 +223,14 @@ impl Encoder {
             Op::Put => ("u", "null,\"after\":{", "}"),
             _ => ("d", "{", "},\"after\":null"),
         };
-        write!(out, "{}\"before\":{begin}", self.around_value[0])?;
+        append(out, [&self.around_value[0], "\"before\":", begin]);
         let span = self.write_fields(values.iter().enumerate(), out)?;
-        let (at, snapshot) = (if row.at == 0 { now } else { row.at }, op == "r");
-        write!(out, "{end},\"source\":{},\"ts_ms\":{},\"snapshot\":\"{snapshot}\"}}", self.source, at / 1_000)?;
-        write!(out, ",\"op\":\"{op}\",\"ts_ms\":{}{}", now / 1_000, self.around_value[1])?;
+        let (at, snapshot) = (if row.at == 0 { now } else { row.at }, if op == "r" { "true" } else { "false" });
+        append(out, [end, ",\"source\":", &self.source, ",\"ts_ms\":"]);
+        serde_json::to_writer(&mut *out, &(at / 1_000))?;
+        append(out, [",\"snapshot\":\"", snapshot, "\"},\"op\":\"", op, "\",\"ts_ms\":"]);
+        serde_json::to_writer(&mut *out, &(now / 1_000))?;
+        append(out, [&self.around_value[1]]);
         Ok(span)
     }
 
@@ -243,12 +249,19 @@ impl Encoder {
                 // Base64 needs no escapes. Only a key of this type may be another text.
                 Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
                     span = (out.len() + 1, out.len() + 1 + base64.len());
-                    write!(out, "\"{base64}\"")?;
+                    append(out, ["\"", base64, "\""]);
                 }
                 value => serde_json::to_writer(&mut *out, value)?,
             }
         }
         Ok(span)
+    }
+}
+
+/// Appends texts to `out`. `write!` would take several times as long.
+fn append<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
+    for text in texts {
+        out.extend_from_slice(text.as_bytes());
     }
 }
 

@@ -41,6 +41,8 @@ const STEP: Duration = Duration::from_micros(200);
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
+/// LIMIT: changes that are sorted by partition together. They stay in the processor's cache until they are sent.
+const GROUP: usize = 4096;
 
 /// LIMIT: heartbeats in the state. A cluster has a few auth servers, but each new one has a new name.
 const HEARTBEATS: usize = 32;
@@ -94,8 +96,6 @@ impl Transactions {
             ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
             ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
             ("compression.type", options.compression.into()),
-            // Batches grow by themselves while the broker is busy. A pause would delay each transaction twice.
-            ("linger.ms", "0".into()),
             // The coordinator asks for a retry while it still ends the previous transaction.
             ("retry.backoff.ms", "5".into()),
         ];
@@ -164,6 +164,9 @@ impl Transactions {
         self.producer.commit_transaction(PATIENCE).map_err(|error| self.fault(&error))
     }
 }
+
+/// The id and the encoder of a table.
+type TableEncoder = (TableId, Arc<Encoder>);
 
 /// Writes the commits of the capture. All methods block.
 pub(super) struct Lane {
@@ -273,7 +276,7 @@ impl Lane {
     fn write_changes(&mut self, changes: &Changes) -> Result<()> {
         let (now, index) = (jiff::Timestamp::now().as_microsecond(), Arc::clone(&self.sink.index));
         if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
-            return changes.iter().try_for_each(|row| self.write_row(row, now));
+            return self.write_by_partition(changes, now);
         }
         // The index shows the topic as it was before this transaction.
         index.with(|rows| {
@@ -310,6 +313,24 @@ impl Lane {
         })
     }
 
+    /// Sends puts and deletes in groups that are sorted by partition. Then the records of each batch are neighbours in
+    /// memory, which makes the client faster. A group has one table, and the changes of a partition keep their order.
+    fn write_by_partition(&mut self, changes: &Changes, now: Micros) -> Result<()> {
+        let (mut rows, mut group) = (changes.iter().peekable(), Vec::new());
+        while let Some(&Row { table, .. }) = rows.peek() {
+            let of_table = std::iter::from_fn(|| rows.next_if(|row| Arc::ptr_eq(row.table, table)));
+            group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
+            group.sort_by_cached_key(|(partition, _)| *partition);
+            let encoder = self.encoder(table)?;
+            group.drain(..).try_for_each(|(partition, row)| self.write_to(partition, &encoder, row, now))?;
+        }
+        Ok(())
+    }
+
+    fn partition(&self, row: Row<'_>) -> u16 {
+        Slice::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
+    }
+
     /// Makes the stream resync after this commit. `why` is a sentence about the topic, without its subject.
     fn resync(&mut self, why: &str) {
         self.record.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
@@ -318,7 +339,7 @@ impl Lane {
     }
 
     /// Returns the id and the encoder of `table`.
-    fn encoder(&mut self, table: &Arc<Table>) -> Result<(TableId, Arc<Encoder>)> {
+    fn encoder(&mut self, table: &Arc<Table>) -> Result<TableEncoder> {
         if let Some((_, id, encoder)) = self.encoders.get(&table.name).filter(|known| Arc::ptr_eq(&known.0, table)) {
             return Ok((*id, Arc::clone(encoder)));
         }
@@ -339,14 +360,19 @@ impl Lane {
 
     /// Sends the records for a put or a delete.
     fn write_row(&mut self, row: Row<'_>, now: Micros) -> Result<()> {
-        let (table, encoder) = self.encoder(row.table)?;
-        let [key, value, _] = &mut self.buffers;
+        let encoder = self.encoder(row.table)?;
+        self.write_to(self.partition(row), &encoder, row, now)
+    }
+
+    /// As [`Lane::write_row`], for a caller that knows the row's partition and encoder.
+    fn write_to(&mut self, partition: u16, (table, encoder): &TableEncoder, row: Row<'_>, now: Micros) -> Result<()> {
+        let (table, [key, value, _]) = (*table, &mut self.buffers);
         let effect = encoder.encode(row, now, key, value)?;
         let header = Header { sequence: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
         let is_binary = self.sink.topic.options.format == Format::Binary;
-        self.send(row, header, row.op == Op::Put || !is_binary)?;
+        self.send(partition, row, header, row.op == Op::Put || !is_binary)?;
         if row.op == Op::Delete && !is_binary {
-            self.send(row, Header { effect: Effect::Tombstone, ..header }, false)?;
+            self.send(partition, row, Header { effect: Effect::Tombstone, ..header }, false)?;
         }
         if table == 0 && row.op == Op::Put && row.key.starts_with(AUTH_SERVERS) {
             self.note_heartbeat(row);
@@ -355,9 +381,8 @@ impl Lane {
     }
 
     /// Sends the record in the buffers, with the next number of its partition.
-    fn send(&mut self, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
+    fn send(&mut self, partition: u16, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
         let options = &self.sink.topic.options;
-        let partition = Slice::of(&row.table.name, row.key, options.partitions).index;
         let end = &mut self.state.ends[usize::from(partition)];
         end.sequence += 1;
         let [key, value, own] = &mut self.buffers;

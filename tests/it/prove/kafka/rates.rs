@@ -108,7 +108,7 @@ fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)
 }
 
 /// Writes the records with a bare idempotent producer, without transactions, and returns the duration.
-fn produce(records: Vec<OwnedMessage>) -> Duration {
+fn produce(records: &[OwnedMessage]) -> Duration {
     let (broker, topic, mut config) = (kafka::shared(), name("bare"), ClientConfig::new());
     broker.create(&topic, PARTITIONS, &[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "86400000")]);
     config.set("bootstrap.servers", broker.address()).set("enable.idempotence", "true").set("compression.type", "lz4");
@@ -124,7 +124,7 @@ fn produce(records: Vec<OwnedMessage>) -> Duration {
         }
     };
     let begun = Instant::now();
-    for record in &records {
+    for record in records {
         let new = BaseRecord::to(&topic).partition(record.partition()).headers(record.headers().unwrap().clone());
         let mut new = new.key(record.key().unwrap()).payload(record.payload().unwrap());
         while let Err((_, again)) = producer.send(new) {
@@ -143,26 +143,29 @@ fn both_halves_keep_up_with_bare_clients_at_full_size() {
     let (runtime, commits) = (tokio::runtime::Runtime::new().unwrap(), pick(1, 10));
     let mut least = f64::MAX;
     for format in ["binary", "json"] {
-        // The first round warms the broker up. Each figure is the median of the other three.
-        let mut rounds = [(); 4].map(|()| {
+        // The first round warms the broker up. Each figure is the median of the other five.
+        let mut rounds = [(); 6].map(|()| {
             let (topic, mut records) = (name("rates"), Vec::new());
             let [written, read] = runtime.block_on(ours(&topic, format, commits));
             let consumed = consume(&topic, commits * COMMIT, |record| _ = std::hint::black_box(record.payload()));
             consume(&topic, commits * COMMIT, |record| records.push(record.detach()));
-            [written, produce(records), read, consumed].map(|took| (commits * COMMIT) as f64 / took.as_secs_f64())
+            let presorted = produce(&records);
+            // A consumer returns long runs of one partition. A source mixes the partitions, also in memory.
+            records.sort_by_key(OwnedMessage::offset);
+            let all = [written, produce(&records.clone()), presorted, read, consumed];
+            all.map(|took| (commits * COMMIT) as f64 / took.as_secs_f64())
         });
-        let [written, produced, read, consumed] = [0, 1, 2, 3].map(|at| {
+        let [written, produced, presorted, read, consumed] = [0, 1, 2, 3, 4].map(|at| {
             rounds[1..].sort_by(|one, other| one[at].total_cmp(&other[at]));
-            rounds[2][at]
+            rounds[3][at]
         });
-        for (half, ours, bare) in [("capture", written, produced), ("apply", read, consumed)] {
-            figure(
-                "10.3",
-                half,
-                format!("{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)", ours / bare),
-            );
-            least = least.min(ours / bare);
-        }
+        let beside = |ours: f64, bare: f64| {
+            format!("{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)", ours / bare)
+        };
+        let sorted = format!("{:.2} × one whose input is sorted by partition", written / presorted);
+        figure("10.3", "capture", format!("{}, {sorted}", beside(written, produced)));
+        figure("10.3", "apply", beside(read, consumed));
+        least = least.min(written / produced).min(read / consumed);
     }
     assert!(least >= 0.8, "{least}");
 }
