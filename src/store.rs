@@ -43,6 +43,19 @@ pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((unhex(from)?, unhex(to)?))
 }
 
+impl Range {
+    /// Returns the name of the part of this range between the keys `from` and `to`, for [`Store::range`]. Some stores
+    /// count `from` to that part, and others `to`. Returns `None` unless this range has all keys of a key-value layout.
+    pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
+        Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
+    }
+
+    /// Returns the lower bound of a range that [`Range::part`] could have named.
+    pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
+        Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
+    }
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
         write!(text, "{byte:02x}").expect("writing to a string does not fail");

@@ -21,7 +21,7 @@ use crate::engine::diff::pages::Pages;
 use crate::error::Result;
 use crate::filter::classes;
 use crate::model::{Batch, Row};
-use crate::store::{Range, Store, between};
+use crate::store::{Range, Store};
 
 /// The key of the cluster's name and identity.
 const NAME: &[u8] = b"/cluster_configuration/name";
@@ -171,12 +171,9 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 pub async fn read_soon(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
     let needed = async {
         let mut ranges = Vec::new();
-        // The name of a whole table ends with two empty bounds.
         let whole = store.ranges(1).await?;
-        if let Some(table) = whole.first().and_then(|range| range.name.strip_suffix("..")) {
-            for (from, to) in NEEDED_KEYS {
-                ranges.push(store.range(&format!("{table}{}", between(from, to))).await?);
-            }
+        for name in NEEDED_KEYS.iter().filter_map(|(from, to)| whole.first()?.part(from, to)) {
+            ranges.push(store.range(&name).await?);
         }
         scan(store, bodies, &ranges).await
     };

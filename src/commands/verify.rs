@@ -50,7 +50,7 @@ pub async fn verify(
     sides.source = Arc::new(Asked { inner: sides.source, local: route.local.clone(), frontier });
     sides.live = status::is_run(&route).await?;
     route.sink.measure().await?;
-    let verdict = verify::verify(&sides, show, &mut |_| {}).await?;
+    let verdict = verify::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
     unseen.extend(route.unseen(true).await?);
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();

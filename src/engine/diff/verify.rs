@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
+use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
 use crate::convert::Converter;
@@ -37,8 +38,14 @@ const LOOKS: u32 = 10;
 /// only every two seconds.
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// LIMIT: bytes of a page. Each side has two pages in memory: one is compared while the next is read.
-const PAGE_BYTES: usize = 1 << 20;
+/// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
+const PAGE_BYTES: usize = 512 << 10;
+
+/// LIMIT: parts of a cluster's keys that are compared at the same time, so that a failover waits less for the stores.
+const PARTS: usize = 4;
+
+/// LIMIT: bytes of a key between two parts. Every store accepts such a key as a bound, if it is printable.
+const BOUND: usize = 256;
 
 /// The two sides of a comparison.
 pub struct Sides {
@@ -93,6 +100,19 @@ impl Verdict {
         self.missing + self.extra + self.different == 0
     }
 
+    /// Adds the verdict on a part of the rows. `show` is the number of differing keys to name.
+    fn add(&mut self, part: Self, show: usize) {
+        self.live &= part.live;
+        self.compared += part.compared;
+        self.missing += part.missing;
+        self.extra += part.extra;
+        self.different += part.different;
+        self.unsettled += part.unsettled;
+        self.left_out += part.left_out;
+        self.samples.extend(part.samples);
+        self.samples.truncate(show);
+    }
+
     fn differs(&mut self, table: &str, key: &[u8], difference: Difference, show: usize) {
         match difference {
             Difference::Missing => self.missing += 1,
@@ -105,12 +125,11 @@ impl Verdict {
     }
 }
 
-/// Compares all rows of both sides. `show` is the number of differing keys to name. `progress` gets the number of rows
-/// that were compared so far.
+/// Compares all rows of both sides. `show` is the number of differing keys to name.
 ///
 /// # Errors
 /// When a side cannot be read. If the source refuses to show one table, the others are still compared.
-pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) + Send)) -> Result<Verdict> {
+pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
     let mut verdict = Verdict { live: sides.live, ..Verdict::default() };
     let ranges = sides.source_store.ranges(1).await?;
     let mut sink_ranges = sides.sink_store.ranges(1).await?;
@@ -118,9 +137,10 @@ pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) +
     for range in &ranges {
         let of_sink = sink_ranges.iter().position(|of_sink| of_sink.table.name == range.table.name);
         let of_sink = of_sink.map(|index| sink_ranges.remove(index));
-        match compare_ranges(sides, &range.table, [Some(range), of_sink.as_ref()], show, progress, &mut verdict).await {
+        let (parts, live) = (parts(sides, range, of_sink).await?, verdict.live);
+        match try_join_all(parts.iter().map(|part| compare_part(sides, &range.table, part, show, live))).await {
             Err(error) if error.fault() == Fault::Refused => refused.push((&range.table.name, error)),
-            compared => compared?,
+            compared => compared?.into_iter().for_each(|part| verdict.add(part, show)),
         }
     }
     if refused.len() == ranges.len()
@@ -130,9 +150,9 @@ pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) +
     }
     // The sink may divide a table into more ranges than the source does.
     let tables = sides.source_store.tables().await?;
-    for range in sink_ranges.iter().filter(|range| refused.iter().all(|(name, _)| **name != range.table.name)) {
+    for range in sink_ranges.into_iter().filter(|range| refused.iter().all(|(name, _)| **name != range.table.name)) {
         if let Some(table) = tables.iter().find(|table| table.name == range.table.name) {
-            compare_ranges(sides, table, [None, Some(range)], show, progress, &mut verdict).await?;
+            verdict.add(compare_part(sides, table, &[None, Some(range)], show, verdict.live).await?, show);
         }
     }
     let unseen = |(name, error): (&String, Error)| Unseen {
@@ -144,18 +164,35 @@ pub async fn verify(sides: &Sides, show: usize, progress: &mut (dyn FnMut(u64) +
     Ok(verdict)
 }
 
-/// Compares all rows in a range of the source and in a range of the sink. `table` is the source's table of both.
-async fn compare_ranges(
-    sides: &Sides,
-    table: &Arc<Table>,
-    [of_source, of_sink]: [Option<&Range>; 2],
-    show: usize,
-    progress: &mut (dyn FnMut(u64) + Send),
-    verdict: &mut Verdict,
-) -> Result<()> {
-    let (source_scan, mut sources) = scan(sides.source_store.as_ref(), of_source);
-    let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), of_sink);
+/// A range of the source and a range of the sink, which should have the same keys.
+type Part = [Option<Range>; 2];
+
+/// Divides the ranges of both sides at the same keys, if they hold a cluster. Otherwise returns them as one part.
+async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Result<Vec<Part>> {
+    let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
+    let Some(of_sink) = of_sink.filter(|_| sides.converter.heartbeats().is_some()) else { return Ok(undivided) };
+    let cuts = sides.source_store.ranges(PARTS).await?.into_iter().filter_map(|part| of_source.start_of(&part));
+    let cuts = cuts.filter(|cut| (1..=BOUND).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic));
+    let bounds: Vec<Vec<u8>> = [Vec::new()].into_iter().chain(cuts).chain([Vec::new()]).collect();
+    let mut parts = Vec::new();
+    for pair in bounds.windows(2) {
+        let of = async |store: &dyn Store, whole: &Range| store.range(&whole.part(&pair[0], &pair[1])?).await.ok();
+        let part = [of(&*sides.source_store, of_source).await, of(&*sides.sink_store, &of_sink).await];
+        if part.contains(&None) {
+            // A topic has only one range.
+            return Ok(undivided);
+        }
+        parts.push(part);
+    }
+    Ok(parts)
+}
+
+/// Compares all rows of a part. `table` is the source's table. `live` says whether a process advances the frontier.
+async fn compare_part(sides: &Sides, table: &Arc<Table>, part: &Part, show: usize, live: bool) -> Result<Verdict> {
+    let (source_scan, mut sources) = scan(sides.source_store.as_ref(), part[0].as_ref());
+    let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), part[1].as_ref());
     let compared = async {
+        let mut verdict = Verdict { live, ..Verdict::default() };
         let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
         while let Some(finished) = merge::step(&mut source, &mut sink, sides.converter.as_ref(), sides.clock.wall())? {
             match finished {
@@ -166,20 +203,19 @@ async fn compare_ranges(
                             verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
                         }
                     }
-                    progress(verdict.compared);
-                    judge(sides, table, suspects_of_source(sides, table, page).await?, show, verdict).await?;
+                    judge(sides, table, suspects_of_source(sides, table, page).await?, show, &mut verdict).await?;
                     source = sources.recv().await;
                 }
                 Finished::Sink(page) => {
-                    judge(sides, table, suspects_of_sink(sides, table, page).await?, show, verdict).await?;
+                    judge(sides, table, suspects_of_sink(sides, table, page).await?, show, &mut verdict).await?;
                     sink = sinks.recv().await;
                 }
             }
         }
-        Ok(())
+        Ok(verdict)
     };
     // The scans run while the comparison waits, so no store is left with an answer that is half read.
-    tokio::try_join!(source_scan, sink_scan, compared).map(drop)
+    tokio::try_join!(source_scan, sink_scan, compared).map(|((), (), verdict)| verdict)
 }
 
 /// Returns a future that reads a range one page ahead of the comparison, and the receiver of these pages.
