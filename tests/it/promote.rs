@@ -50,7 +50,7 @@ pub fn cluster_items() -> Vec<Item> {
 }
 
 /// The heartbeat that an auth server wrote a moment ago.
-fn heartbeat(server: &str) -> Item {
+pub fn heartbeat(server: &str) -> Item {
     let expires = (now_us() + 600_000_000) * 1_000;
     let time = sqlite_time(expires).replace(' ', "T").replace("+00:00", "Z");
     let value =
@@ -58,7 +58,8 @@ fn heartbeat(server: &str) -> Item {
     Item { expires: Some(expires), ..item(&format!("/authservers/{server}"), &value) }
 }
 
-fn receipt(done: &Finished) -> Value {
+/// Returns the receipt that `promote --json` has printed. Fails unless the command has succeeded.
+pub fn receipt(done: &Finished) -> Value {
     assert_eq!(done.code, Some(0), "{}{}", done.stdout, done.stderr);
     serde_json::from_str(done.stdout.lines().last().unwrap()).unwrap()
 }

@@ -1,204 +1,291 @@
-//! The source is lost while its writers are at full speed, the copy is promoted, the lost store returns as the copy, and
-//! so on, for each pair of stores.
+//! The source is killed while its writers are at full speed, and the copy is promoted. Then the lost store returns as the
+//! copy, and so on, for each pair of stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::sides::Side;
-use crate::promote::cluster_items;
+use super::sides::{Side, Writer};
+use crate::promote::{cluster_items, heartbeat, receipt};
 use crate::support::boto::simulated;
-use crate::support::etcd::{Proxy, Weather};
-use crate::support::program::{Finished, Site};
+use crate::support::etcd::{Etcd, Release, Setup, Weather};
+use crate::support::pg::Pg;
+use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
-use crate::support::teleport::{Item, hex, items, now_us};
-use crate::support::{etcd, pg};
+use crate::support::teleport::{Item, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(900);
+/// How long the writers work in each round. The source's heads arrive once a second.
+const WRITING: Duration = Duration::from_secs(3);
+/// The prefix of the keys that are written only once, so that no later write can hide a loss.
+const ONCE: &str = "/once/";
+const HEARTBEAT: &str = "/authservers/auth";
 
-/// A store that can be lost.
+/// A store with a server of its own, which the proof can kill.
 struct Store {
     side: Side,
-    /// The folder of an SQLite store. All others are behind a proxy.
-    folder: Option<PathBuf>,
-    way: Option<Arc<Proxy>>,
+    /// The folder of an SQLite store.
+    folder: PathBuf,
 }
 
 impl Store {
     /// Creates a store of this backend: with `items`, or empty.
     fn new(backend: &str, hint: &str, folder: PathBuf, items: Option<&[Item]>) -> Self {
-        let server = if items.is_some() { pg::primary() } else { pg::secondary() };
         let side = match backend {
-            "sqlite" => return Self { side: Side::sqlite(&folder, items), folder: Some(folder), way: None },
-            "postgresql" => {
-                let side = Side::pg(server, hint, items);
-                return Self { side, folder: None, way: Some(Arc::new(Proxy::to(server.port))) };
+            "sqlite" => Side::sqlite(&folder, items),
+            "postgresql" => Side::pg(Box::leak(Box::new(Pg::start(hint, &[]))), hint, items),
+            "etcd" => {
+                let server = Etcd::start(hint, Release::New, &Setup { durable: true, ..Setup::default() });
+                Side::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())
             }
-            "etcd" => match items {
-                Some(items) => Side::etcd_with(etcd::source(), hint, items),
-                None => Side::etcd(etcd::sink(), hint),
-            },
             _ => Side::dynamo(simulated(&json!({})), hint, items),
         };
-        let way = Some(side.way());
-        Self { side, folder: None, way }
+        Self { side, folder }
     }
 
-    fn yaml(&self) -> String {
-        match (&self.side, &self.way) {
-            (Side::Pg(db), Some(way)) => db.yaml_by(way.port),
-            _ => self.side.yaml(),
+    /// Kills the server. SQLite has none, so its folder disappears. DynamoDB becomes unreachable.
+    fn lose(&self) {
+        match &self.side {
+            Side::Sqlite(_) => std::fs::rename(&self.folder, self.folder.with_extension("lost")).unwrap(),
+            Side::Pg(db) => db.server.kill(),
+            Side::Etcd(db, _) => db.server.kill(),
+            Side::Dynamo(_, way) => way.set(Weather::Cut),
         }
     }
 
-    /// Loses the store, or brings it back. A test's own client still reaches a store behind a proxy.
-    fn lose(&self, lost: bool) {
-        if let Some(way) = &self.way {
-            way.set(if lost { Weather::Cut } else { Weather::Fair });
+    fn bring_back(&self) {
+        match &self.side {
+            Side::Sqlite(_) => std::fs::rename(self.folder.with_extension("lost"), &self.folder).unwrap(),
+            Side::Pg(db) => {
+                db.server.spawn(&[]);
+                db.server.wait_ready();
+            }
+            Side::Etcd(db, _) => {
+                db.server.spawn();
+                db.server.wait_ready();
+            }
+            Side::Dynamo(_, way) => way.set(Weather::Fair),
         }
-        if let Some(folder) = &self.folder {
-            let away = folder.with_extension("lost");
-            let (from, to) = if lost { (folder, &away) } else { (&away, folder) };
-            std::fs::rename(from, to).unwrap();
-        }
+    }
+
+    /// Fails unless the store has exactly these keys under [`ONCE`].
+    fn assert_has(&self, keys: &BTreeSet<String>, site: &Site) {
+        let own = self.side.keys(ONCE);
+        let differing: Vec<_> = own.symmetric_difference(keys).take(5).collect();
+        assert!(differing.is_empty(), "{differing:?}\n{}", site.log());
     }
 }
 
-/// What a writer did to one key: the time before and after each call, and whether the key is there since.
-type Calls = BTreeMap<String, Vec<(i128, i128, bool)>>;
+/// The last call for each key: when the source acknowledged it, and whether the key exists since then.
+type Calls = BTreeMap<String, (i128, bool)>;
 
-/// Writes until told to stop. Each key is written once, and later deleted.
-fn write(side: Side, round: usize, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<Calls> {
-    std::thread::spawn(move || {
-        let mut calls = Calls::new();
-        let mut call = |key: String, there: bool| {
-            let before = now_us();
-            if there {
-                side.set(&key, "planted-once")
-            } else {
-                side.unset(&key)
-            }
-            calls.entry(key).or_default().push((before, now_us(), there));
-        };
-        for n in 0.. {
-            if stop.load(Ordering::Relaxed) {
-                break;
-            }
-            call(format!("/once/{round}/{n}"), true);
-            if n >= 20 && n % 2 == 0 {
-                call(format!("/once/{round}/{}", n - 20), false);
+/// Stops [`write`], and counts its calls.
+#[derive(Default)]
+struct Control {
+    stop: AtomicBool,
+    calls: AtomicUsize,
+}
+
+/// Writes until told to stop, or until a call fails. Writes each key once, and deletes half of them later.
+fn write(side: &Side, round: usize, control: &Control) -> Calls {
+    let mut calls = Calls::new();
+    let all = (0..).flat_map(|n: usize| [Some((n, true)), (n >= 4 && n.is_multiple_of(2)).then(|| (n - 4, false))]);
+    for (n, exists) in all.flatten().take_while(|_| !control.stop.load(Ordering::Relaxed)) {
+        let key = format!("{ONCE}{round}/{n}");
+        let call = || if exists { side.set(&key, "planted-once") } else { side.unset(&key) };
+        if catch_unwind(AssertUnwindSafe(call)).is_err() {
+            // The source was killed during this call, which may have arrived or not.
+            calls.remove(&key);
+            break;
+        }
+        calls.insert(key, (now_us(), exists));
+        control.calls.fetch_add(1, Ordering::Relaxed);
+    }
+    calls
+}
+
+/// What else happens during a promotion.
+#[derive(Clone, Copy, PartialEq)]
+enum Trouble {
+    None,
+    /// The running process sleeps, and an operator promotes the copy on another machine.
+    Asleep,
+    TwoOperators,
+}
+
+/// One direction between the two stores.
+struct Direction<'a> {
+    live: &'a Store,
+    copy: &'a Store,
+    yaml: String,
+    site: Site,
+}
+
+/// The results of one round.
+struct Round {
+    seconds: f64,
+    at_risk: f64,
+    /// Number of keys whose last change had to be in the copy.
+    checked: usize,
+}
+
+impl<'a> Direction<'a> {
+    fn new(name: &str, live: &'a Store, copy: &'a Store, yaml: String) -> Self {
+        Self { live, copy, site: Site::new(name, &yaml), yaml }
+    }
+
+    /// Starts the pipeline, and waits until the copy has the same keys as the live store.
+    fn follow(&self) -> Running {
+        let running = self.site.start("run", &[]);
+        self.site.until_caught_up(PATIENCE);
+        self.copy.assert_has(&self.live.side.keys(ONCE), &self.site);
+        running
+    }
+
+    /// Promotes the copy of a lost source. Returns the receipt and the seconds.
+    fn promote(&self, trouble: Trouble) -> (Value, f64) {
+        let elsewhere = (trouble == Trouble::Asleep).then(|| Site::new("failover-elsewhere", &self.yaml));
+        let (site, begun) = (elsewhere.as_ref().unwrap_or(&self.site), Instant::now());
+        let promote = || site.run("promote", &["--source-lost", "--json"]);
+        let finished = std::thread::scope(|scope| {
+            let second = (trouble == Trouble::TwoOperators).then(|| scope.spawn(promote));
+            let (first, second) = (promote(), second.map(|second| second.join().unwrap()));
+            second.filter(|_| first.code != Some(0)).unwrap_or(first)
+        });
+        (receipt(&finished), begun.elapsed().as_secs_f64())
+    }
+
+    /// Lets the writers work, and loses the live store. `writer` is the thread that runs [`write`].
+    fn lose_under_load(&self, writer: &JoinHandle<Calls>, control: &Control, trouble: Trouble) {
+        let (live, is_file) = (&self.live.side, matches!(self.live.side, Side::Sqlite(_)));
+        // SQLite takes one writer at a time. Beside a second one at full speed, the first would never get the lock.
+        let _load = (!is_file).then(|| Writer::start(live, Duration::ZERO));
+        for half in 1..=2 {
+            let begun = Instant::now();
+            let has_written = || begun.elapsed() > WRITING / 2 && control.calls.load(Ordering::Relaxed) > 4 * half;
+            self.site.wait("the writers have written", PATIENCE, has_written);
+            if half == 1 && trouble == Trouble::Asleep {
+                // Another machine learns the age of the copy from this heartbeat.
+                live.set(HEARTBEAT, &String::from_utf8(heartbeat("auth").value.unwrap()).unwrap());
             }
         }
-        calls
-    })
-}
+        if is_file {
+            // This writer is the server.
+            control.stop.store(true, Ordering::Relaxed);
+            self.site.wait("the writer has ended", PATIENCE, || writer.is_finished());
+        }
+        self.live.lose();
+        control.stop.store(true, Ordering::Relaxed);
+    }
 
-fn done(finished: &Finished) -> serde_json::Value {
-    assert_eq!(finished.code, Some(0), "{}{}", finished.stdout, finished.stderr);
-    serde_json::from_str(finished.stdout.lines().last().unwrap()).unwrap()
-}
-
-/// Fails if the promoted store lacks a change that the source had acknowledged before `complete`.
-fn assert_complete(store: &Store, calls: &Calls, complete: i128, round: usize) -> usize {
-    let held = store.side.keys();
-    let mut checked = 0;
-    for (key, calls) in calls {
+    /// Loses the live store under load, and promotes the copy. Then brings the lost store back.
+    fn fail_over(&self, round: usize, trouble: Trouble) -> Round {
+        let (running, control) = (self.follow(), Arc::new(Control::default()));
+        let (side, shared) = (self.live.side.clone(), Arc::clone(&control));
+        let writer = std::thread::spawn(move || write(&side, round, &shared));
+        self.lose_under_load(&writer, &control, trouble);
+        if trouble == Trouble::Asleep {
+            running.freeze();
+        }
+        let (receipt, seconds) = self.promote(trouble);
+        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("lost")));
+        let held = self.copy.side.keys(ONCE);
+        self.live.bring_back();
+        // etcdctl waits for its server to return.
+        let calls = writer.join().unwrap();
+        let complete = receipt["last_change"].as_str().map(|time| time.parse::<jiff::Timestamp>().unwrap());
+        assert!(
+            complete.is_some() || (trouble == Trouble::Asleep && self.copy.side.keys(HEARTBEAT).is_empty()),
+            "{receipt}"
+        );
         // A call that ended later may have arrived, too.
-        if calls.iter().all(|(_, ended, _)| *ended < complete) {
-            let there = calls.last().unwrap().2;
-            assert_eq!(held.contains(&hex(key.as_bytes())), there, "round {round}: {key}, complete up to {complete}");
-            checked += 1;
+        let is_due = |at: i128| complete.is_some_and(|complete| at < i128::from(complete.as_microsecond()));
+        let due: Vec<_> = calls.iter().filter(|(_, (at, _))| is_due(*at)).collect();
+        for (key, (_, exists)) in &due {
+            assert_eq!(held.contains(*key), *exists, "round {round}: {key}; {receipt}");
         }
+        self.live.side.set(&format!("{ONCE}{round}/stray"), "planted-stray");
+        self.assert_fenced(running, trouble);
+        self.copy.assert_has(&held, &self.site);
+        // The way back must bring this delete, and must remove the stray key.
+        self.copy.side.unset(&format!("{ONCE}{round}/1"));
+        [self.live, self.copy].iter().for_each(|store| store.side.unset(HEARTBEAT));
+        Round { seconds, at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0), checked: due.len() }
     }
-    checked
+
+    /// Fails unless the old process ends, and the old configuration is refused.
+    fn assert_fenced(&self, running: Running, trouble: Trouble) {
+        let mut codes = &[1][..];
+        if trouble == Trouble::Asleep {
+            running.thaw();
+            codes = &[2, 3];
+        }
+        assert!(running.ended(PATIENCE).code().is_some_and(|code| codes.contains(&code)), "{}", self.site.log());
+        let refused = self.site.run("run", &[]);
+        assert!(refused.code == Some(2) && refused.stderr.contains("it was promoted at"), "{}", refused.stderr);
+    }
+
+    /// Promotes the copy of a source that answers, which includes a comparison of both. Returns the seconds.
+    fn promote_as_planned(&self) -> f64 {
+        let _running = self.follow();
+        let begun = Instant::now();
+        let receipt = receipt(&self.site.run("promote", &["--json"]));
+        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("answers")));
+        begun.elapsed().as_secs_f64()
+    }
 }
 
-/// Promotes the copy of a source that answers, which includes a comparison of both. Returns the seconds.
-fn promote_as_planned(site: &Site) -> f64 {
-    let _running = site.start("run", &[]);
-    site.until_caught_up(PATIENCE);
-    let begun = Instant::now();
-    let receipt = done(&site.run("promote", &["--json"]));
-    assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("answers")));
-    begun.elapsed().as_secs_f64()
+/// Returns the median and the largest of some seconds.
+fn median_and_worst(seconds: impl Iterator<Item = f64>) -> (f64, f64) {
+    let mut seconds: Vec<f64> = seconds.collect();
+    seconds.sort_by(f64::total_cmp);
+    (seconds[seconds.len() / 2], seconds[seconds.len() - 1])
 }
 
-/// Goes there and back `rounds` times between two stores that hold a cluster with `count` items.
+/// Fails over `rounds` times between two stores that hold a cluster with `count` items. Then moves the cluster there
+/// and back as planned.
 fn failover(from: &str, to: &str, count: usize, rounds: usize) {
     let name = format!("failover-{from}-{to}-{count}");
-    let folder = tempfile::tempdir().unwrap();
+    let (folder, hint) = (tempfile::tempdir().unwrap(), name.replace('-', "_"));
     let is_other = |item: &Item| item.expires.is_none() && !item.key.starts_with("/authorities/");
     let all: Vec<Item> = items(count * 3 / 2).into_iter().filter(is_other).take(count).chain(cluster_items()).collect();
-    let hint = name.replace('-', "_");
-    let stores = [
-        Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all)),
-        Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None),
-    ];
+    let home = Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all));
+    let away = Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None);
     drop(all);
-    let there = format!("name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n", stores[0].yaml(), stores[1].yaml());
-    let there = Site::new(&name, &there);
-    let back = Site::new(&format!("{name}-back"), "");
-    let (mut seconds, mut risks, mut checked) = (Vec::new(), Vec::new(), 0);
-    for round in 0..rounds {
-        let (live, copy, site) =
-            if round % 2 == 0 { (&stores[0], &stores[1], &there) } else { (&stores[1], &stores[0], &back) };
-        let running = site.start("run", &[]);
-        site.until_caught_up(PATIENCE);
-        let stop = Arc::new(AtomicBool::new(false));
-        let writer = write(live.side.clone(), round, Arc::clone(&stop));
-        std::thread::sleep(Duration::from_secs(3));
-        let stopped = |stop: &AtomicBool| stop.store(true, Ordering::Relaxed);
-        let calls = if live.folder.is_some() {
-            stopped(&stop);
-            let calls = writer.join().unwrap();
-            live.lose(true);
-            calls
-        } else {
-            live.lose(true);
-            std::thread::sleep(Duration::from_millis(200));
-            stopped(&stop);
-            writer.join().unwrap()
-        };
-        let begun = Instant::now();
-        let receipt = done(&site.run("promote", &["--source-lost", "--json"]));
-        seconds.push(begun.elapsed().as_secs_f64());
-        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("lost")));
-        let complete: jiff::Timestamp = receipt["last_change"].as_str().unwrap().parse().unwrap();
-        risks.push(receipt["data_at_risk_seconds"].as_f64().unwrap());
-        checked += assert_complete(copy, &calls, i128::from(complete.as_microsecond()), round);
-        assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
-        live.lose(false);
-        if round == 0 {
-            copy.side.turns_source();
-            let way = there.run("reverse", &[]);
-            assert_eq!(way.code, Some(0), "{}", way.stderr);
-            back.configure(&way.stdout.replace("state_dir", "# state_dir").replace("listen", "# listen"));
-        }
-    }
-    let planned = promote_as_planned(&there);
-    seconds.sort_by(f64::total_cmp);
-    risks.sort_by(f64::total_cmp);
+    let yaml = format!("name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n", home.side.yaml(), away.side.yaml());
+    let there = Direction::new(&name, &home, &away, yaml);
+    let mut done = vec![there.fail_over(0, Trouble::None)];
+    away.side.turns_source();
+    let reversed = there.site.run("reverse", &[]);
+    assert_eq!(reversed.code, Some(0), "{}", reversed.stderr);
+    let yaml = reversed.stdout.replace("state_dir", "# state_dir").replace("listen", "# listen");
+    let both = [there, Direction::new(&format!("{name}-back"), &away, &home, yaml)];
+    let troubles = [Trouble::None, Trouble::Asleep, Trouble::TwoOperators];
+    done.extend((1..rounds).map(|round| both[round % 2].fail_over(round, troubles[round % 3])));
+    let [out, back] = both.each_ref().map(Direction::promote_as_planned);
+    let (median, worst) = median_and_worst(done.iter().map(|round| round.seconds));
+    let (_, at_risk) = median_and_worst(done.iter().map(|round| round.at_risk));
+    let checked: usize = done.iter().map(|round| round.checked).sum();
     let text = format!(
-        "{from} and {to}, {count} items: {rounds} promotions, median {:.1} s, worst {:.1} s; at most {:.1} s at risk; \
-         {checked} keys checked; {planned:.1} s if the source answers",
-        seconds[rounds / 2],
-        seconds[rounds - 1],
-        risks[rounds - 1]
+        "{from} and {to}, {count} items: {rounds} promotions, median {median:.1} s, worst {worst:.1} s; at most \
+         {at_risk:.1} s at risk; {checked} keys checked; if the source answers, {out:.1} s there and {back:.1} s back"
     );
     assert!(checked > 0, "no write was acknowledged before the time in the receipt: {text}");
     figure("7.1", "failover", text);
-    assert!(seconds[rounds - 1] < 30.0);
-    // The comparison reads every item of both stores, so its time grows with the cluster.
-    assert!(planned < 30.0 || count > 100_000);
+    assert!(worst.max(out).max(back) < 30.0);
+    home.lose();
+    away.lose();
 }
 
 macro_rules! pairs {
     ($items:literal, $rounds:literal; $($name:ident: $from:literal, $to:literal;)*) => {
-        $(#[test] fn $name() { failover($from, $to, pick(200, $items), pick(2, $rounds)); })*
+        $(#[test] fn $name() { failover($from, $to, pick(200, $items), pick(4, $rounds)); })*
     };
 }
 

@@ -141,13 +141,20 @@ impl Side {
         }
     }
 
-    /// The keys of all items, in hexadecimal.
+    /// The keys that begin with `prefix`, as the store's own client shows them.
     #[cfg(all(feature = "dynamodb", feature = "etcd"))]
-    pub fn keys(&self) -> HashSet<String> {
+    pub fn keys(&self, prefix: &str) -> std::collections::BTreeSet<String> {
+        let within = format!("from kv where key between '{prefix}' and '{prefix}~'");
         match self {
-            Self::Etcd(db, _) => db.dump().into_keys().collect(),
-            Self::Dynamo(db, _) => db.dump(now_us()).into_keys().collect(),
-            _ => self.dump(now_us()).iter().filter_map(|line| Some(line.split_once(' ')?.0.to_owned())).collect(),
+            Self::Sqlite(db) => db.query(&format!("select key {within}")).lines().map(str::to_owned).collect(),
+            Self::Pg(db) => {
+                db.run(&format!("select encode(key, 'escape') {within}")).lines().map(str::to_owned).collect()
+            }
+            Self::Etcd(db, _) => {
+                let all = db.server.ctl(&["get", "--keys-only", "--prefix", &format!("{}{prefix}", db.prefix)]);
+                all.lines().filter_map(|key| key.strip_prefix(&db.prefix)).map(str::to_owned).collect()
+            }
+            Self::Dynamo(db, _) => db.keys(prefix),
         }
     }
 

@@ -268,6 +268,23 @@ impl DynamoDb {
         self.server.yaml(&self.table)
     }
 
+    /// The keys that begin with `prefix`.
+    pub fn keys(&self, prefix: &str) -> std::collections::BTreeSet<String> {
+        let mut query = json!({
+            "TableName": self.table, "ConsistentRead": true, "ProjectionExpression": "FullPath",
+            "KeyConditionExpression": "HashKey = :hash AND begins_with(FullPath, :prefix)",
+            "ExpressionAttributeValues": {":hash": {"S": "teleport"}, ":prefix": {"S": format!("teleport{prefix}")}},
+        });
+        let mut keys = std::collections::BTreeSet::new();
+        loop {
+            let page = self.server.call("query", &query);
+            let paths = page["Items"].as_array().unwrap().iter().map(|item| item["FullPath"]["S"].as_str().unwrap());
+            keys.extend(paths.map(|path| path.strip_prefix("teleport").unwrap().to_owned()));
+            let Some(last) = page.get("LastEvaluatedKey") else { return keys };
+            query["ExclusiveStartKey"] = last.clone();
+        }
+    }
+
     /// The items that Teleport sees at `now_us` (microseconds): hexadecimal key to hexadecimal value, expiry in
     /// seconds, revision.
     pub fn dump(&self, now_us: i128) -> Lines {
