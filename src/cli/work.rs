@@ -25,7 +25,7 @@ use crate::telemetry;
 use crate::telemetry::waits::of_stream;
 
 pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
-    let work = Work::open(&config)?;
+    let work = Work::open(&config, &[])?;
     let stopped = signals::listen()?;
     let shown: Vec<Shared> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
@@ -51,7 +51,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
 pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
     let mut stopped = signals::listen()?;
     // Find a mistake in the last pipeline before the first one starts.
-    Work::open(&config)?;
+    Work::open(&config, &[])?;
     for pipeline in &config.pipelines {
         let status = Shared::new(&pipeline.name);
         let copying = Box::pin(copy(&config, pipeline, options.takeover, status.clone(), stopped.clone()));

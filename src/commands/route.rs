@@ -32,7 +32,7 @@ pub struct Route {
     /// The destination of the changes.
     pub sink: Endpoint,
     /// The store of the source, opened like a destination, to read whether `promote` once made it the live store.
-    /// `None` if the source is a past state from a journal, or if a side is a topic.
+    /// `None` if the source is lost or a past state from a journal, or if a side is a topic.
     pub source_as_sink: Option<Endpoint>,
     /// The source's rows without the stream's filter; of a topic, only the heartbeats of all partitions. `None` if the
     /// source is a past state from a journal.
@@ -63,25 +63,29 @@ impl Route {
     /// # Errors
     /// Config, with the pipeline's name and side.
     pub fn open(config: &Config, pipeline: &Pipeline) -> Result<Self> {
-        Self::open_through(config, pipeline, &mut |(source, _)| Ok(source))
+        Self::open_through(config, pipeline, false, &mut |(source, _)| Ok(source))
     }
 
     /// Opens both sides of a pipeline, like [`Route::open`]. `through` may wrap the source before the stream's filter
-    /// does.
+    /// does. If `is_lost` is set, the route never asks its source.
     ///
     /// # Errors
     /// Those of [`Route::open`] and of `through`.
     pub fn open_through(
         config: &Config,
         pipeline: &Pipeline,
+        is_lost: bool,
         through: &mut dyn FnMut(Followed) -> Result<Arc<dyn Source>>,
     ) -> Result<Self> {
         let mut source = open(config, pipeline, Side::Source).map_err(|error| named(error, config, pipeline))?;
+        if is_lost {
+            source.give_up();
+        }
         let followed = source.source.take().zip(source.followed.clone());
         source.source = followed.map(through).transpose()?;
         let whole_source = source.topic().map(|topic| topic.heartbeats()).or_else(|| source.store.clone());
         // No `promote` ever marks a topic, or a source whose copy is one.
-        let source_as_sink = (!pipeline.has_topic()).then(|| open_as_sink(config, pipeline)).transpose();
+        let source_as_sink = (!pipeline.has_topic() && !is_lost).then(|| open_as_sink(config, pipeline)).transpose();
         let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;

@@ -58,16 +58,16 @@ pub struct Work {
 }
 
 impl Work {
-    /// Opens all pipelines. If one fails, opens none.
+    /// Opens all pipelines. If one fails, opens none. The pipelines that `lost` names read only their journals.
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
-    pub fn open(config: &Config) -> Result<Self> {
+    pub fn open(config: &Config, lost: &[&str]) -> Result<Self> {
         let mut known: BTreeMap<&str, usize> = BTreeMap::new();
         let (mut routes, mut readers, mut follows): (Vec<_>, Vec<Reader>, Vec<_>) = Default::default();
         for pipeline in &config.pipelines {
             let mut follow = None;
-            routes.push(Route::open_through(config, pipeline, &mut |source| {
+            routes.push(Route::open_through(config, pipeline, lost.contains(&&*pipeline.name), &mut |source| {
                 if !is_relayed(pipeline) {
                     return Ok(source.0);
                 }
@@ -266,6 +266,7 @@ async fn one(
     mark::end_earlier(route, &config.pipelines[index], &owner).await.map_err(named)?;
     if inspect(route).await.map_err(named)?.is_none() {
         route.local.forget_complete();
+        route.local.note_differences(None);
     }
     let (halt, halted) = watch::channel(false);
     let pipeline = work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;

@@ -5,6 +5,7 @@
 
 pub mod facts;
 mod gone;
+mod lost;
 mod settings;
 mod sliced;
 mod topic;

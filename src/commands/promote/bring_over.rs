@@ -26,9 +26,6 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// LIMIT: how long a copy may make no progress while its pipeline reads the journal. A journal that ends before the
 /// copy's last resync has no new changes for the copy.
 const JOURNAL: Duration = Duration::from_secs(10);
-/// LIMIT: how long a pipeline may take to begin without its source. Each request to a silent server has a time limit of
-/// up to 30 seconds.
-const OPEN: Duration = Duration::from_secs(180);
 /// Pause between two looks at a status or a lock.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -128,7 +125,8 @@ pub async fn bring_over(config: &Arc<Config>, receipts: &mut [Receipt]) -> Resul
     if has_everything {
         return Ok(false);
     }
-    let work = Work::open(config)?;
+    let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
+    let work = Work::open(config, &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
     let (stop, stopped) = watch::channel(false);
     let mut running = Box::pin(work.run(Arc::clone(config), true, stopped));
@@ -207,9 +205,8 @@ async fn reach(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
         let status = shared.get();
         let is_open = matches!(status.state, State::CatchingUp | State::Following);
         patience = match goal {
-            Goal::Head(_) => PATIENCE,
             Goal::Journal(_) if is_open && status.drained => JOURNAL,
-            Goal::Journal(_) => OPEN,
+            Goal::Head(_) | Goal::Journal(_) => PATIENCE,
         };
         if goal.is_reached(&status) {
             return Ok(());

@@ -1,0 +1,65 @@
+//! Stands in for a source that the operator has given up. Every request fails at once.
+//!
+//! A lost region often accepts connections and says nothing. A pipeline that starts would then wait for four timeouts,
+//! about two minutes, before it reads its journal.
+
+use std::sync::Arc;
+
+use super::{Endpoint, Special};
+use crate::error::Error;
+use crate::model::{Batch, Checkpoint, Finding, Position, Table};
+use crate::pool::Pool;
+use crate::source::{Fut, Source, Tail};
+use crate::store::{Range, Store};
+
+struct Lost;
+
+impl Endpoint {
+    /// Makes every request to this source fail at once with a transient error.
+    pub fn give_up(&mut self) {
+        self.source = Some(Arc::new(Lost));
+        self.store = Some(Arc::new(Lost));
+        self.followed = Some(Arc::new(Lost));
+        self.special = Arc::new(Lost);
+    }
+}
+
+/// Implements methods that only fail.
+macro_rules! fail {
+    ($($method:ident($($argument:ty),*) -> $result:ty;)+) => {
+        $(fn $method<'a>(&'a self, $(_: $argument),*) -> Fut<'a, $result> {
+            Box::pin(async { Err(Error::transient("ask the source: it is lost")) })
+        })+
+    };
+}
+
+impl Source for Lost {
+    crate::without!(repin, keep, concern, strained);
+    fail! {
+        head() -> Checkpoint;
+        pin() -> Checkpoint;
+        kept() -> Option<Checkpoint>;
+        tail(&'a Checkpoint, &'a Pool) -> Box<dyn Tail>;
+    }
+}
+
+impl Store for Lost {
+    crate::without!(stamp);
+    fail! {
+        begin() -> ();
+        tables() -> Vec<Arc<Table>>;
+        ranges(usize) -> Vec<Range>;
+        range(&'a str) -> Range;
+        scan(&'a Range, &'a Position, Batch, usize) -> Batch;
+        get(&'a Arc<Table>, &'a [&'a [u8]], Batch) -> Batch;
+        visible() -> ();
+        frozen() -> Option<Box<dyn Store>>;
+    }
+}
+
+impl Special for Lost {
+    fail! {
+        identity() -> Option<String>;
+        findings() -> Vec<Finding>;
+    }
+}
