@@ -20,6 +20,8 @@ struct Pick {
     change: u32,
     op: Op,
     fresh: bool,
+    /// See [`Changes::is_read`].
+    is_read: bool,
     /// Bytes of `Changes::arena` that replace the body of the picked change.
     body: Option<Span>,
 }
@@ -37,15 +39,19 @@ impl Changes {
 
     /// Appends the change at index `change` of the held batch `batch`. Returns its index in these changes.
     pub fn pick(&mut self, batch: u32, change: u32) -> usize {
-        let row = self.batches[batch as usize].row(change as usize);
-        self.picks.push(Pick { batch, change, op: row.op, fresh: row.fresh, body: None });
+        self.picks.push(self.picked(batch, change));
         self.picks.len() - 1
+    }
+
+    fn picked(&self, batch: u32, change: u32) -> Pick {
+        let held = &self.batches[batch as usize];
+        let row = held.row(change as usize);
+        Pick { batch, change, op: row.op, fresh: row.fresh, is_read: held.partition.is_engine(), body: None }
     }
 
     /// Replaces the change at `index` by another one of the same key, from a held batch.
     pub fn replace(&mut self, index: usize, batch: u32, change: u32, fresh: bool) {
-        let row = self.batches[batch as usize].row(change as usize);
-        self.picks[index] = Pick { batch, change, op: row.op, fresh, body: None };
+        self.picks[index] = Pick { fresh, ..self.picked(batch, change) };
     }
 
     /// Gives the change at `index` another operation and body, after a translation or a fill.
@@ -85,6 +91,12 @@ impl Changes {
         let row = self.batches[pick.batch as usize].row(pick.change as usize);
         let body = pick.body.map_or(row.body, |span| span.of(&self.arena));
         Row { op: pick.op, fresh: pick.fresh, body, ..row }
+    }
+
+    /// Returns whether a copy or a resync has read the change at `index` from a store. Otherwise the source's stream has
+    /// brought it.
+    pub fn is_read(&self, index: usize) -> bool {
+        self.picks[index].is_read
     }
 
     /// Sorts `rows`, which are indices of changes, by the changes' keys. Neighbouring keys share pages of a table's

@@ -280,7 +280,7 @@ impl Lane {
         }
         // The index shows the topic as it was before this transaction.
         index.with(|rows| {
-            for row in changes.iter() {
+            for row in rows_of(changes) {
                 match row.op {
                     Op::Put | Op::Delete => self.write_row(row, now)?,
                     Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
@@ -316,7 +316,7 @@ impl Lane {
     /// Sends puts and deletes in groups that are sorted by partition. Then the records of each batch are neighbours in
     /// memory, which makes the client faster. A group has one table, and the changes of a partition keep their order.
     fn write_by_partition(&mut self, changes: &Changes, now: Micros) -> Result<()> {
-        let (mut rows, mut group) = (changes.iter().peekable(), Vec::new());
+        let (mut rows, mut group) = (rows_of(changes).peekable(), Vec::new());
         while let Some(&Row { table, .. }) = rows.peek() {
             let of_table = std::iter::from_fn(|| rows.next_if(|row| Arc::ptr_eq(row.table, table)));
             group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
@@ -416,6 +416,12 @@ impl Lane {
             all.retain(|key, _| Some(key) != oldest.as_ref());
         }
     }
+}
+
+/// Returns the changes in order. A row that was read from a store gets no time, even if the store knows one. That marks
+/// its record as part of a snapshot.
+fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
+    changes.iter().enumerate().map(|(index, row)| if changes.is_read(index) { Row { at: 0, ..row } } else { row })
 }
 
 /// Runs the commits of a [`Lane`] on threads of their own.

@@ -170,6 +170,14 @@ fn clone_works_in_every_format_and_compression() {
         site("from", &broker.yaml(&topic, ", partitions: 2"), &sink.yaml(), "").done("clone", &[]);
         let now = now_us();
         assert_same(&source.dump(now), &sink.dump(now));
+        if format == "json" {
+            // SQLite knows when each row was written, but a copied row is still no update.
+            let puts = broker.records(&topic).into_iter().filter(|record| !record.value["after"].is_null());
+            assert_eq!(
+                puts.map(|record| record.value["op"].to_string()).collect::<BTreeSet<_>>(),
+                ["\"r\"".into()].into()
+            );
+        }
     }
 }
 
