@@ -19,6 +19,9 @@ const ENDED: &str = "ended";
 /// Name of the file with the time up to which the copy is complete.
 const COMPLETE: &str = "complete";
 
+/// Name of the file that says how the copy differed in the last comparison.
+const DIFFERED: &str = "differed";
+
 /// Name of the file that names source and destination. It is written when both have accepted the stream.
 const MET: &str = "met";
 
@@ -97,6 +100,19 @@ impl Local {
     /// Returns the text that [`Local::note_end`] saved last. Empty if there is none.
     pub fn end(&self) -> String {
         std::fs::read_to_string(self.file(ENDED)).unwrap_or_default()
+    }
+
+    /// Saves in one sentence that a comparison has found differences, or that it has found none.
+    pub fn note_differences(&self, found: Option<&str>) {
+        match found {
+            Some(found) => self.write(DIFFERED, found),
+            None => drop(std::fs::remove_file(self.file(DIFFERED))),
+        }
+    }
+
+    /// Returns the sentence that [`Local::note_differences`] saved last.
+    pub fn differences(&self) -> Option<String> {
+        std::fs::read_to_string(self.file(DIFFERED)).ok()
     }
 
     /// Saves the time up to which the copy is complete.

@@ -86,6 +86,9 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
         view.state = works_elsewhere(&record, &route.scope.extent, view.consistent).to_owned();
         view.reason = format!("run by another process, {}", record.owner.0);
     }
+    if let Some(found) = route.local.differences() {
+        view.reason.push_str(&format!("; {found}"));
+    }
     let ended = route.local.end();
     if !ended.is_empty() && view.state == "stopped" {
         view.reason.push_str(&format!("; the last process ended with: {ended}"));

@@ -17,6 +17,7 @@ use crate::commands::work;
 use crate::config::{Config, Pipeline};
 use crate::engine::diff::compare::Difference;
 use crate::engine::diff::verify;
+use crate::engine::flow::live_cluster::time;
 use crate::engine::plan;
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
@@ -69,6 +70,10 @@ pub async fn verify(
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
+    // If the source is lost later, this is all that `status` and `promote` know of the damage.
+    let (at, count) = (time(sides.clock.wall()), verified.missing + verified.extra + verified.different);
+    let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
+    route.local.note_differences((count > 0).then_some(&found));
     Ok((verified, verdict.samples))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::boto::{DynamoDb, simulated};
-use crate::support::etcd;
+use crate::support::etcd::{self, Proxy, Weather};
 use crate::support::etcddb::EtcdDb;
 use crate::support::pg::{self, Pg};
 use crate::support::program::{Finished, Site};
@@ -225,6 +225,19 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
     assert!(steps.contains("rm -rf /var/lib/teleport/proc") && steps.contains(&path), "{steps}");
 }
 
+/// Makes a complete copy, and then a change of the key `/captured` that only the journal gets.
+fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    let capturing = site.start("capture", &[]);
+    put(&item("/captured", &json!("planted")));
+    site.wait("the journal to have the change", PATIENCE, || {
+        site.run("journal show", &["--values"]).stdout.contains("/captured")
+    });
+    assert!(capturing.stop(PATIENCE).success());
+}
+
 #[test]
 fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let folder = tempfile::tempdir().unwrap();
@@ -233,19 +246,26 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new("promote-journal", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
-    let running = site.start("run", &[]);
-    site.until_caught_up(PATIENCE);
-    assert!(running.stop(PATIENCE).success());
-    let capturing = site.start("capture", &[]);
-    source.put(&item("/captured", &json!("planted")));
-    site.wait("the journal to have the change", PATIENCE, || {
-        site.run("journal show", &["--json"]).stdout.lines().count() > 0
-            && site.run("journal show", &["--values"]).stdout.contains("/captured")
-    });
-    assert!(capturing.stop(PATIENCE).success());
+    capture_one_change(&site, |item| source.put(item));
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
     assert_eq!(receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"], true);
     assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))));
+}
+
+/// A lost region may accept connections and say nothing. Each request to it would wait for its timeout.
+#[test]
+fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
+    let folder = tempfile::tempdir().unwrap();
+    let (source, way) =
+        (PgDb::create(pg::primary(), "promote_silent", &cluster_items()), Proxy::to(pg::primary().port));
+    let sink = SqliteDb::at(folder.path());
+    let yaml = format!("src: {}\ndst: {}\njournal: {{ enabled: true }}\n", source.yaml_by(way.port), sink.yaml());
+    let site = Site::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
+    capture_one_change(&site, |item| source.put(item));
+    way.set(Weather::Silent);
+    let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
+    assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))), "{}", site.log());
+    assert!(done["seconds"].as_f64().unwrap() < 30.0, "{}", site.log());
 }
 
 /// Only the source knows which tables are copies.
@@ -388,6 +408,22 @@ fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
             promoting.kill();
         });
     }
+}
+
+#[test]
+fn a_copy_that_differs_is_refused_and_remembered() {
+    let (folder, site) = copied("promote-differs");
+    SqliteDb::at(folder.path().join("dst")).delete("/apps/foo");
+    let refused = site.run("promote", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("(items: 1); stop any"), "{}", refused.stderr);
+    let found = "found that the copy differs from the source (rows: 1)";
+    assert!(site.status()["reason"].to_string().contains(found), "{}", site.log());
+    let (source, away) = (folder.path().join("src"), folder.path().join("away"));
+    std::fs::rename(&source, &away).unwrap();
+    assert!(site.done("promote", &["--dry-run"])["warnings"].to_string().contains(found), "{}", site.log());
+    std::fs::rename(&away, &source).unwrap();
+    site.done("verify", &["--repair"]);
+    assert!(!site.status()["reason"].to_string().contains(found), "{}", site.log());
 }
 
 #[test]

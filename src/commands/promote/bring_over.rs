@@ -187,8 +187,8 @@ async fn arrive(
     }
     if !verified.equal {
         return Err(Error::config(format!(
-            "promote {}: the copy differs from the source in {} items; if an auth server still writes to the source, \
-             stop it; otherwise correct the copy with `driftless verify --repair`",
+            "promote {}: the copy differs from the source (items: {}); stop any auth server that still writes to the \
+             source, and correct the copy with `driftless verify --repair`",
             pipeline.name,
             verified.missing + verified.extra + verified.different + verified.unsettled
         )));

@@ -159,6 +159,7 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     receipt.contents = contents;
     let now = RealClock::default().wall();
     let complete = if is_lost {
+        receipt.warnings.extend(route.local.differences());
         complete(&route, record.as_ref()).await?
     } else {
         receipt.servers = servers(&route).await?;
