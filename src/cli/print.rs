@@ -157,7 +157,7 @@ fn verified_text(verified: &Verified) -> String {
         (verified.left_out, "left out because the destination cannot hold them"),
     ]));
     let verdict = if verified.equal { "equal" } else { "DIFFERENT" };
-    let judged = if verified.live { "" } else { ", compared as is: no process writes to the copy" };
+    let judged = if verified.live { "" } else { ", compared as is: no process runs this pipeline" };
     let unseen: String = verified.unseen.iter().map(|what| format!("  also: {what}\n")).collect();
     format!("{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}", said.join(", "))
 }
@@ -432,7 +432,7 @@ mod tests {
         let verified = Verified { equal: false, live: false, missing: 3, ..verified };
         assert_eq!(
             verified_text(&verified),
-            "a: DIFFERENT: 1 200 compared, 3 missing in 0.2 s, compared as is: no process writes to the copy\n"
+            "a: DIFFERENT: 1 200 compared, 3 missing in 0.2 s, compared as is: no process runs this pipeline\n"
         );
     }
 }
