@@ -79,9 +79,22 @@ impl<'a> Member<'a> {
                 tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
                 self.show(State::Standby, "another process has taken over this partition", true);
                 drop(tokio::time::timeout(AFTER_FENCE, stopping(&mut self.stop)).await);
+                self.warn_of_another_group();
                 Ok(())
             }
             ended => ended,
+        }
+    }
+
+    /// Warns if the group still assigns the slice to this process, although another process has claimed it. Then that
+    /// process is in another group, and the two would take the slice from each other forever.
+    fn warn_of_another_group(&self) {
+        if *self.assignment.borrow() == Assignment::Ours && !*self.stop.borrow() {
+            tracing::warn!(
+                stream = self.status.get().name,
+                mend = "set the same `group` in `src` of all processes that write to this destination",
+                "a process of another consumer group applies this partition, too"
+            );
         }
     }
 

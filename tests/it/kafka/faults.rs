@@ -28,6 +28,18 @@ fn applied_by(site: &Site) -> usize {
 }
 
 #[test]
+fn two_groups_that_write_to_one_destination_are_told_so() {
+    let chain = Chain::new("groups");
+    let _running = chain.start();
+    let side = kafka::shared().yaml(&chain.topic, ", partitions: 3, group: another");
+    let other = kafka::site("apply", &side, &chain.sink.yaml(), "");
+    let _other = other.start("run", &[]);
+    other.wait("a process names the cause", PATIENCE, || {
+        [&other, &chain.applier].iter().any(|site| site.log().contains("set the same `group`"))
+    });
+}
+
+#[test]
 fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
     let chain = Chain::new("gap");
     let (capture, _applier) = chain.start();

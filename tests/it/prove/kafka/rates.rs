@@ -188,6 +188,8 @@ fn three_processes_apply_faster_than_one_at_full_size() {
     let _capture = capture.start("run", &[]);
     let [one, three] = [1, 3].map(|count: usize| {
         let (sink, group) = (PgDb::empty(pg::secondary(), "scale"), name("group"));
+        // Each process reaches the destination at another address, so their default groups would differ.
+        let side = kafka::shared().yaml(&topic, &format!(", partitions: 6, group: {group}"));
         let sites: Vec<_> = (0..count).map(|_| site(&group, &side, &sink.yaml_by(narrow_link(port)), "")).collect();
         let _running: Vec<_> = sites.iter().map(|site| site.start("run", &[])).collect();
         for site in &sites {
