@@ -96,6 +96,8 @@ impl Transactions {
             ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
             ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
             ("compression.type", options.compression.into()),
+            // Long enough for a partition's records of one group. Each transaction waits this long twice.
+            ("linger.ms", "2".into()),
             // The coordinator asks for a retry while it still ends the previous transaction.
             ("retry.backoff.ms", "5".into()),
         ];
