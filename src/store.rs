@@ -50,7 +50,7 @@ impl Range {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }
 
-    /// Returns the lower bound of a range that [`Range::part`] could have named.
+    /// Returns the lower bound of `part`. Returns `None` unless [`Range::part`] could have made its name.
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }

@@ -67,7 +67,7 @@ impl Route {
     }
 
     /// Opens both sides of a pipeline, like [`Route::open`]. `through` may wrap the source before the stream's filter
-    /// does. If `is_lost` is set, the route never asks its source.
+    /// does. If `is_lost` is set, every request through the source's side fails at once.
     ///
     /// # Errors
     /// Those of [`Route::open`] and of `through`.

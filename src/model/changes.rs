@@ -20,8 +20,8 @@ struct Pick {
     change: u32,
     op: Op,
     fresh: bool,
-    /// See [`Changes::is_read`].
-    is_read: bool,
+    /// See [`Changes::is_from_store`].
+    is_from_store: bool,
     /// Bytes of `Changes::arena` that replace the body of the picked change.
     body: Option<Span>,
 }
@@ -46,7 +46,7 @@ impl Changes {
     fn picked(&self, batch: u32, change: u32) -> Pick {
         let held = &self.batches[batch as usize];
         let row = held.row(change as usize);
-        Pick { batch, change, op: row.op, fresh: row.fresh, is_read: held.partition.is_engine(), body: None }
+        Pick { batch, change, op: row.op, fresh: row.fresh, is_from_store: held.partition.is_engine(), body: None }
     }
 
     /// Replaces the change at `index` by another one of the same key, from a held batch.
@@ -95,8 +95,8 @@ impl Changes {
 
     /// Returns whether a copy or a resync has read the change at `index` from a store. Otherwise the source's stream has
     /// brought it.
-    pub fn is_read(&self, index: usize) -> bool {
-        self.picks[index].is_read
+    pub fn is_from_store(&self, index: usize) -> bool {
+        self.picks[index].is_from_store
     }
 
     /// Sorts `rows`, which are indices of changes, by the changes' keys. Neighbouring keys share pages of a table's

@@ -423,7 +423,7 @@ impl Lane {
 /// Returns the changes in order. A row that was read from a store gets no time, even if the store knows one. That marks
 /// its record as part of a snapshot.
 fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
-    changes.iter().enumerate().map(|(index, row)| if changes.is_read(index) { Row { at: 0, ..row } } else { row })
+    changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
 }
 
 /// Runs the commits of a [`Lane`] on threads of their own.

@@ -22,13 +22,13 @@ impl Page {
         Self { paired: vec![false; rows.len()], rows, differing: Vec::new() }
     }
 
-    /// Returns the keys of the rows that have met no counterpart, with their indices.
+    /// Returns the indices and the keys of the rows that have met no counterpart.
     pub(super) fn unpaired(&self) -> (Vec<usize>, Vec<&[u8]>) {
         (0..self.rows.len()).filter(|index| !self.paired[*index]).map(|index| (index, self.rows.key(index))).unzip()
     }
 
-    /// Returns the last key, unless its row has met its counterpart. Then the other scan has passed the whole page.
-    fn open_end(&self) -> Option<&[u8]> {
+    /// Returns the last key. Returns `None` if that row is paired, because the other scan has then passed this page.
+    fn unpaired_end(&self) -> Option<&[u8]> {
         self.rows.len().checked_sub(1).filter(|last| !self.paired[*last]).map(|last| self.rows.key(last))
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn step(
         let found = compare::against_sink(&source.rows, &met, &sink.rows, converter, now)?;
         source.differing.extend(found.into_iter().map(|(index, _)| index));
         // `None` is less than every key.
-        source_ends_first = source.open_end() <= sink.open_end();
+        source_ends_first = source.unpaired_end() <= sink.unpaired_end();
     }
     Ok(if source_ends_first { source.take().map(Finished::Source) } else { sink.take().map(Finished::Sink) })
 }

@@ -44,8 +44,8 @@ const PAGE_BYTES: usize = 512 << 10;
 /// LIMIT: parts of a cluster's keys that are compared at the same time, so that a failover waits less for the stores.
 const PARTS: usize = 4;
 
-/// LIMIT: bytes of a key between two parts. Every store accepts such a key as a bound, if it is printable.
-const BOUND: usize = 256;
+/// LIMIT: bytes of a key that separates two parts. Every store accepts a printable key of this length as a bound.
+const BOUND_BYTES: usize = 256;
 
 /// The two sides of a comparison.
 pub struct Sides {
@@ -172,7 +172,7 @@ async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Resu
     let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
     let Some(of_sink) = of_sink.filter(|_| sides.converter.heartbeats().is_some()) else { return Ok(undivided) };
     let cuts = sides.source_store.ranges(PARTS).await?.into_iter().filter_map(|part| of_source.start_of(&part));
-    let cuts = cuts.filter(|cut| (1..=BOUND).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic));
+    let cuts = cuts.filter(|cut| (1..=BOUND_BYTES).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic));
     let bounds: Vec<Vec<u8>> = [Vec::new()].into_iter().chain(cuts).chain([Vec::new()]).collect();
     let mut parts = Vec::new();
     for pair in bounds.windows(2) {
