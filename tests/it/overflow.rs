@@ -81,12 +81,8 @@ impl Setting {
         self.source.run(sql).parse().ok()
     }
 
-    fn until(&self, what: &str, mut is: impl FnMut() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !is() {
-            assert!(Instant::now() < deadline, "{what}\n{}", self.site.log());
-            std::thread::sleep(Duration::from_millis(100));
-        }
+    fn until(&self, what: &str, is: impl FnMut() -> bool) {
+        self.site.wait(what, PATIENCE, is);
     }
 
     fn journal(&self) -> Option<i32> {

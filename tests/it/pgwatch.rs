@@ -198,6 +198,7 @@ async fn a_reader_that_releases_keeps_its_slot() {
     while rounds < 32 || begun.elapsed() < Duration::from_secs(25) {
         site.write(2);
         rounds += 1;
+        tokio::time::sleep_until((begun + Duration::from_millis(750) * rounds).into()).await;
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Ok(batch) = tokio::time::timeout(Duration::from_millis(50), tail.next()).await {

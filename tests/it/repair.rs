@@ -35,10 +35,8 @@ fn a_repair_returns_only_when_it_is_durable() {
     let mut input = holder.stdin.take().unwrap();
     writeln!(input, "begin; lock table kv in share mode; select pg_sleep({}); commit;", HELD.as_secs()).unwrap();
     drop(input);
-    let deadline = Instant::now() + PATIENCE;
-    while sink.run("select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'") != "1" {
-        assert!(Instant::now() < deadline, "no session holds the lock");
-    }
+    let locks = "select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'";
+    site.wait("a session holds the lock", PATIENCE, || sink.run(locks) == "1");
     let verdict = site.done("verify", &["--repair"]);
     assert_eq!((&verdict["equal"], &verdict["repaired"]), (&true.into(), &1.into()), "{verdict}");
     assert!(holder.wait().unwrap().success());

@@ -12,7 +12,7 @@ use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::pick;
 use crate::support::teleport::{PgDb, SqliteDb, hex, items, now_us};
-use crate::support::until::until;
+use crate::support::until::{until, within};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -64,16 +64,13 @@ impl Case {
 }
 
 fn settle(source: &EtcdDb, sink: impl Fn() -> Lines, revisions: bool) {
-    let deadline = Instant::now() + PATIENCE;
     let values = |lines: &Lines| lines.iter().map(|(key, line)| (key.clone(), line.0.clone())).collect::<Vec<_>>();
-    loop {
-        let (ours, theirs) = (source.dump(), sink());
-        if values(&ours) == values(&theirs) || Instant::now() > deadline {
-            assert_near(&ours, &theirs, revisions);
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let [mut ours, mut theirs] = Default::default();
+    within(PATIENCE, || {
+        (ours, theirs) = (source.dump(), sink());
+        values(&ours) == values(&theirs)
+    });
+    assert_near(&ours, &theirs, revisions);
 }
 
 fn value(text: &str) -> Option<Vec<u8>> {
@@ -183,7 +180,7 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
         let held = sink.dump();
         let line = held.get(&hex(b"/alive")).unwrap_or_else(|| panic!("the key expired in the copy\n{}", site.log()));
         assert!(line.1.is_some_and(|at| at > now_us()), "the copied key must end in the future: {line:?}");
-        std::thread::sleep(Duration::from_millis(200));
+        std::thread::sleep(Duration::from_secs(1));
     }
     keeper.kill().unwrap();
     keeper.wait().unwrap();
@@ -404,7 +401,7 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
             assert!(at.is_some_and(|at| at > now_us()), "the key expired at the sink: {at:?}\n{}", case.site.log());
             told.extend(at);
         }
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(500));
     }
     assert!(told.len() > 3, "the sink must get new expiries: {told:?}");
     case.settle();

@@ -125,33 +125,22 @@ impl Memory {
 
 /// Waits until every pipeline is consistent. The source may still change.
 fn until_all_consistent(site: &Site, count: usize) {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    site.wait("all pipelines are consistent", PATIENCE, || {
         let now = site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-        if now.iter().filter(|status| status["consistent"] == true).count() == count {
-            return;
-        }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {now:?}\n{}", site.log());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        now.iter().filter(|status| status["consistent"] == true).count() == count
+    });
 }
 
 /// Waits until every pipeline is consistent and has everything that the source has.
 fn until_all_caught_up(site: &Site, count: usize) {
-    let deadline = Instant::now() + PATIENCE;
-    let all = |site: &Site| site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-    let heads: Vec<u64> = all(site).iter().map(|status| status["heads"].as_u64().unwrap_or(0) + 2).collect();
-    loop {
-        let now = all(site);
-        let caught_up = now.iter().zip(&heads).filter(|(status, fresh)| {
+    let all = || site.done("status", &[])["pipelines"].as_array().unwrap().clone();
+    let heads: Vec<u64> = all().iter().map(|status| status["heads"].as_u64().unwrap_or(0) + 2).collect();
+    site.wait("all pipelines have caught up", PATIENCE, || {
+        let caught_up = all().into_iter().zip(&heads).filter(|(status, fresh)| {
             status["consistent"] == true && status["lag_seconds"] == 0.0 && status["heads"].as_u64() >= Some(**fresh)
         });
-        if caught_up.count() == count {
-            return;
-        }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {now:?}\n{}", site.log());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        caught_up.count() == count
+    });
 }
 
 /// How many MiB of WAL the slots of a database retain, and how many slots there are.

@@ -15,8 +15,6 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use super::damage::{hold, let_go};
 use super::fanout::resident;
 use super::sides::{Side, until_same};
@@ -24,6 +22,7 @@ use crate::support::disk::SmallDisk;
 use crate::support::program::{Running, Site, get};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::items;
+use crate::support::until::within;
 use crate::support::{pg, port};
 
 const PATIENCE: Duration = Duration::from_secs(180);
@@ -215,12 +214,8 @@ impl Case {
     }
 
     fn until_consistent(&self) {
-        let deadline = Instant::now() + PATIENCE;
         let all = || self.site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-        while !all().iter().all(|status| status["consistent"] == true) {
-            assert!(Instant::now() < deadline, "not consistent\n{}", self.log(0));
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        self.site.wait("all are consistent", PATIENCE, || all().iter().all(|status| status["consistent"] == true));
     }
 
     fn put_ballast(&self, mib: usize) {
@@ -291,11 +286,7 @@ impl Case {
             assert!(self.rows >> 10 < 4 * u64::from(DISK_MIB), "the disk must become full\n{}", self.log(0));
             self.write();
         }
-        let deadline = Instant::now() + PATIENCE;
-        while !self.is_paused() {
-            assert!(Instant::now() < deadline, "not paused: {:?}\n{}", self.unready(), self.log(0));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        assert!(within(PATIENCE, || self.is_paused()), "not paused: {:?}\n{}", self.unready(), self.log(0));
     }
 
     /// Fails unless the log reports the pause once, and the status of the working sink does, too. Returns the
@@ -312,10 +303,6 @@ impl Case {
         self.site.log().len()
     }
 
-    fn front(&self) -> Value {
-        self.site.status()
-    }
-
     /// How many rows the working sink has.
     fn given(&self) -> u64 {
         let Side::Sqlite(db) = &self.sinks[0] else { unreachable!("sinks are SQLite") };
@@ -327,11 +314,8 @@ impl Case {
         let deadline = Instant::now() + PATIENCE;
         let mut given = self.given();
         loop {
-            let heads = self.front()["heads"].as_u64().unwrap();
-            while self.front()["heads"].as_u64().unwrap() < heads + 2 {
-                assert!(Instant::now() < deadline, "no head was requested\n{}", self.log(0));
-                std::thread::sleep(Duration::from_millis(50));
-            }
+            let fresh = self.site.fresh_head();
+            self.site.until("a head is requested", PATIENCE, |status| status["heads"].as_u64() >= Some(fresh));
             let now = self.given();
             if now == given {
                 break;
@@ -360,11 +344,7 @@ impl Case {
         }
         let from = self.site.log().len();
         let program = self.site.start("run", &[]);
-        let deadline = Instant::now() + PATIENCE;
-        while !self.is_paused() {
-            assert!(Instant::now() < deadline, "not paused again: {:?}\n{}", self.unready(), self.log(0));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        assert!(within(PATIENCE, || self.is_paused()), "not paused again: {:?}\n{}", self.unready(), self.log(0));
         assert_eq!(self.log(from).matches(WAITS).count(), 1, "{}", self.log(from));
         assert!(self.given() >= before && self.given() < self.rows);
         program

@@ -14,6 +14,7 @@ use crate::support::etcd::{Proxy, Weather};
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::items;
+use crate::support::until::{until, within};
 use crate::support::{pg, port};
 
 /// Beside other tests, DynamoDB Local accepts only some hundreds of items a second, and a full run has a
@@ -148,7 +149,7 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
     case.snapshot_kills(wanted.snapshot, &mut histogram);
     let observer = Observer::start(sink);
     let program = case.start();
-    case.wait("a consistent first copy", |status| status["consistent"] == true);
+    case.until_consistent("a consistent first copy");
     observer.count();
     let before = writer.versions.load(std::sync::atomic::Ordering::Relaxed);
     program.kill();
@@ -156,7 +157,7 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
     case.commit_kills(wanted.commit_in_flight, &mut histogram);
     case.healing_kills(wanted.healing, &mut histogram);
     let program = case.start();
-    case.wait("a consistent copy after the last kill", |status| status["consistent"] == true);
+    case.until_consistent("a consistent copy after the last kill");
     let written = writer.finish() - before;
     case.site.until_caught_up(patience());
     let seen = observer.finish();
@@ -197,7 +198,13 @@ impl Case {
         Some(status["pipelines"][0].clone())
     }
 
-    fn wait(&self, what: &str, wished: impl Fn(&Value) -> bool) -> Value {
+    fn until_consistent(&self, what: &str) {
+        let is_consistent = || self.status().is_some_and(|status| status["consistent"] == true);
+        assert!(within(patience(), is_consistent), "timed out waiting for {what}\n{}", tail_of(&self.site.log()));
+    }
+
+    /// Waits for a state that may last only some milliseconds.
+    fn catch(&self, what: &str, wished: impl Fn(&Value) -> bool) -> Value {
         let deadline = Instant::now() + patience();
         loop {
             let status = self.status();
@@ -222,7 +229,7 @@ impl Case {
     fn snapshot_kills(&mut self, count: u32, histogram: &mut Histogram) {
         while histogram.snapshot < count {
             let program = self.start();
-            let status = self.wait("a first copy that reads", |status| {
+            let status = self.catch("a first copy that reads", |status| {
                 status["consistent"] == true
                     || status["state"] == "catching_up"
                     || (status["state"] == "snapshot" && status["rows"].as_u64() > Some(0))
@@ -241,7 +248,7 @@ impl Case {
     fn tail_kills(&mut self, count: u32, histogram: &mut Histogram) {
         while histogram.tail < count {
             let program = self.start();
-            self.wait("a stream that follows", |status| status["consistent"] == true);
+            self.until_consistent("a stream that follows");
             std::thread::sleep(self.pause(300, 1200));
             program.kill();
             histogram.tail += 1;
@@ -252,7 +259,7 @@ impl Case {
     fn commit_kills(&mut self, count: u32, histogram: &mut Histogram) {
         while histogram.commit_in_flight < count {
             let program = self.start();
-            self.wait("a stream that follows", |status| status["consistent"] == true);
+            self.until_consistent("a stream that follows");
             let held = Held::by(&self.sink);
             self.wait_for_held_commit();
             program.kill();
@@ -268,9 +275,7 @@ impl Case {
             Side::Pg(db) => {
                 let sql = "select count(*) from pg_stat_activity where datname = current_database()
                            and application_name like 'driftless%' and wait_event_type = 'Lock'";
-                while db.run(sql) == "0" {
-                    assert!(Instant::now() < deadline, "timed out waiting for a blocked commit");
-                }
+                assert!(within(patience(), || db.run(sql) != "0"), "timed out waiting for a blocked commit");
             }
             _ => {
                 // A blocked process is not visible from outside. But if no commit lands while the source changes, one
@@ -285,7 +290,7 @@ impl Case {
                     if now != last {
                         (last, still) = (now, Instant::now());
                     }
-                    std::thread::sleep(Duration::from_millis(5));
+                    std::thread::sleep(Duration::from_millis(20));
                 }
             }
         }
@@ -298,7 +303,7 @@ impl Case {
         }
         while histogram.healing < count {
             let program = self.start();
-            let status = self.wait("a resync", |status| {
+            let status = self.catch("a resync", |status| {
                 status["consistent"] == true || (status["state"] == "gap" && status["epoch"].as_u64() > Some(0))
             });
             if status["consistent"] == true {
@@ -324,12 +329,8 @@ impl Case {
             Side::Sqlite(db) => db.run("delete from events;"),
             Side::Pg(db) => {
                 let drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
-                let deadline = Instant::now() + patience();
                 // The server needs a moment to notice that the reader of the slot is dead.
-                while db.server.try_psql(&db.name, drop).is_err() {
-                    assert!(Instant::now() < deadline, "the server does not release the slot");
-                    std::thread::sleep(Duration::from_millis(20));
-                }
+                until("the server releases the slot", || db.server.try_psql(&db.name, drop).is_ok());
             }
             #[cfg(feature = "etcd")]
             Side::Etcd(db, _) => {

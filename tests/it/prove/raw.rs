@@ -208,11 +208,11 @@ fn table_made_later_is_copied_within_a_minute() {
     let made = Instant::now();
     let mut rows = 1000;
     let has = |sql: &str| sink.server.try_psql(&sink.name, sql).unwrap_or_default();
-    while has("select count(*) from added where id = 1") != "1" {
-        assert!(made.elapsed() < MINUTE, "the table must arrive within a minute\n{}", site.log());
+    site.wait("the table must arrive within a minute", MINUTE, || {
         rows += 1;
         source.run(&format!("insert into added values ({rows}, 'planted-meanwhile')"));
-    }
+        has("select count(*) from added where id = 1") == "1"
+    });
     let noticed = made.elapsed();
     source.run("update added set v = 'planted-after' where id % 3 = 0; delete from added where id % 7 = 0");
     load.join().unwrap();

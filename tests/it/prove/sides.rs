@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[cfg(feature = "etcd")]
 use crate::support::etcd::{Etcd, Proxy};
@@ -15,6 +15,7 @@ use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::pg::Pg;
 use crate::support::scale::pick;
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
+use crate::support::until::within;
 
 #[cfg(all(feature = "dynamodb", feature = "etcd"))]
 use super::table;
@@ -321,17 +322,14 @@ impl Side {
 
 /// Waits until the sinks equal the source, which must not change any more. On a timeout, it fails with the differences.
 pub fn until_same(source: &Side, sinks: &[Side], patience: Duration) {
-    let deadline = Instant::now() + patience;
     for sink in sinks {
-        loop {
+        let mut dumps: [Vec<String>; 2] = Default::default();
+        within(patience, || {
             let now = now_us();
-            let (ours, theirs) = (source.dump(now), sink.dump(now));
-            if ours == theirs || Instant::now() > deadline {
-                assert_same(&ours, &theirs);
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            dumps = [source.dump(now), sink.dump(now)];
+            dumps[0] == dumps[1]
+        });
+        assert_same(&dumps[0], &dumps[1]);
     }
 }
 
@@ -524,7 +522,7 @@ fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool) -> Seen {
             continue;
         };
         // In a run of all tests, the observer must not occupy a processor.
-        std::thread::sleep(Duration::from_millis(pick(4, 0)));
+        std::thread::sleep(Duration::from_millis(pick(20, 0)));
         if !counted {
             continue;
         }

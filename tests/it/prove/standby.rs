@@ -102,13 +102,9 @@ impl Staging {
         let rows = items(500).len();
         source.put_much(20_000, "/apps/foo");
         let staging = Self { source, sink, first, second, owner, waiting, lock, epoch, _folder: folder };
-        let deadline = Instant::now() + PATIENCE;
         let blocked =
             "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
-        while staging.ask(blocked) != "1" {
-            assert!(Instant::now() < deadline, "no lane waits for the locked row; {}", staging.first.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        staging.first.wait("a lane waits for the locked row", PATIENCE, || staging.ask(blocked) == "1");
         let size: u64 = staging.ask("select pg_total_relation_size('kv')").parse().unwrap();
         assert!(size > 5 << 20, "half of the transaction must be staged: {size}");
         let seen: usize = staging.ask("select count(*) from kv").parse().unwrap();
@@ -186,11 +182,7 @@ fn a_standby_on_the_same_machine_takes_over_at_once() {
     let owner = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let waiting = site.start("run", &[]);
-    let deadline = Instant::now() + PATIENCE;
-    while !site.log().contains("standing by") {
-        assert!(Instant::now() < deadline, "{}", site.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    site.wait("the second process stands by", PATIENCE, || site.log().contains("standing by"));
     let epoch = site.status()["epoch"].as_u64();
     let begun = Instant::now();
     owner.kill();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
 use dynamodb_simulator::{Clock, Server};
@@ -129,23 +129,19 @@ pub fn local() -> Service {
     let log = std::fs::File::create(&log).unwrap();
     command.env("DDB_LOCAL_TELEMETRY", "0").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
     let service = Service { port, host: Host::Process(Mutex::new(outliving(&mut command))) };
-    let patience = Instant::now() + Duration::from_secs(60);
-    while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(Instant::now() < patience, "DynamoDB Local does not listen");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    super::until::until("DynamoDB Local listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     service
 }
 
 /// A Python interpreter that has boto3.
 pub fn python() -> &'static str {
-    let has = |python: &str| {
-        Command::new(python).args(["-c", "import boto3"]).output().is_ok_and(|done| done.status.success())
-    };
-    ["python3", "/usr/bin/python3"]
-        .into_iter()
-        .find(|python| has(python))
-        .expect("no Python has boto3: run `make servers`")
+    static PYTHON: LazyLock<&str> = LazyLock::new(|| {
+        let has = |python: &&str| {
+            Command::new(python).args(["-c", "import boto3"]).output().is_ok_and(|done| done.status.success())
+        };
+        ["python3", "/usr/bin/python3"].into_iter().find(has).expect("no Python has boto3: run `make servers`")
+    });
+    &PYTHON
 }
 
 /// An HTTP response: status, headers in lower case, body.

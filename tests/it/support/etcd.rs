@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -577,13 +577,21 @@ pub struct Proxy {
 /// The state that all connections of a proxy share.
 struct Sky {
     weather: Mutex<Weather>,
+    changed: Condvar,
     /// The number of bytes after which the proxy goes silent by itself; 0 for never.
     left: Mutex<usize>,
+    /// Both sockets of each open connection.
+    open: Mutex<Vec<Weak<[TcpStream; 2]>>>,
 }
 
 impl Sky {
     fn now(&self) -> Weather {
         *self.weather.lock().unwrap()
+    }
+
+    /// Blocks while the proxy is silent, and returns the weather after that.
+    fn after_silence(&self) -> Weather {
+        *self.changed.wait_while(self.weather.lock().unwrap(), |weather| *weather == Weather::Silent).unwrap()
     }
 
     /// Counts forwarded bytes.
@@ -601,12 +609,15 @@ impl Proxy {
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), left: Mutex::default() });
+        let (changed, left, open) = Default::default();
+        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, open });
         let shared = Arc::clone(&sky);
         let target = Arc::new(Mutex::new(target));
         let aim = Arc::clone(&target);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
+                // The lock makes a cut wait until this connection is listed.
+                let mut open = shared.open.lock().unwrap();
                 if shared.now() == Weather::Cut {
                     continue;
                 }
@@ -614,10 +625,11 @@ impl Proxy {
                 let Ok(server) = TcpStream::connect(("127.0.0.1", there)) else { continue };
                 // Without this, the proxy would delay small packets.
                 drop((client.set_nodelay(true), server.set_nodelay(true)));
-                for (from, to) in [(&client, &server), (&server, &client)] {
-                    let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                    let sky = Arc::clone(&shared);
-                    std::thread::spawn(move || pump(from, to, &sky));
+                let sockets = Arc::new([client, server]);
+                open.push(Arc::downgrade(&sockets));
+                for from in 0..2 {
+                    let (sockets, sky) = (Arc::clone(&sockets), Arc::clone(&shared));
+                    std::thread::spawn(move || pump(&sockets[from], &sockets[1 - from], &sky));
                 }
             }
         });
@@ -628,8 +640,6 @@ impl Proxy {
     pub fn lead_to(&self, target: u16) {
         *self.target.lock().unwrap() = target;
         self.set(Weather::Cut);
-        // Both ends of each connection need this long to notice.
-        std::thread::sleep(Duration::from_millis(200));
         self.set(Weather::Fair);
     }
 
@@ -637,6 +647,11 @@ impl Proxy {
     pub fn set(&self, weather: Weather) {
         *self.sky.left.lock().unwrap() = 0;
         *self.sky.weather.lock().unwrap() = weather;
+        if weather == Weather::Cut {
+            let open = std::mem::take(&mut *self.sky.open.lock().unwrap());
+            open.iter().filter_map(Weak::upgrade).for_each(|sockets| close(&sockets[0], &sockets[1]));
+        }
+        self.sky.changed.notify_all();
     }
 
     /// Makes the proxy go silent after it has forwarded this many more bytes, both directions together.
@@ -655,35 +670,20 @@ impl Proxy {
     }
 }
 
-fn pump(mut from: TcpStream, mut to: TcpStream, sky: &Sky) {
-    from.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
+fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky) {
     let mut bytes = vec![0; 64 << 10];
     loop {
-        match sky.now() {
-            Weather::Cut => break,
-            Weather::Silent => std::thread::sleep(Duration::from_millis(5)),
-            Weather::Fair => match from.read(&mut bytes) {
-                Ok(0) => break,
-                Ok(count) => {
-                    // The proxy may have gone silent during the read.
-                    while sky.now() == Weather::Silent {
-                        std::thread::sleep(Duration::from_millis(5));
-                    }
-                    // Bytes that arrive after a cut are dropped.
-                    if sky.now() == Weather::Cut || to.write_all(&bytes[..count]).is_err() {
-                        break;
-                    }
-                    sky.passed(count);
-                }
-                Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                }
-                Err(_) => break,
-            },
+        let count = from.read(&mut bytes).unwrap_or(0);
+        // A silent proxy also holds back the end of a connection.
+        if sky.after_silence() == Weather::Cut || count == 0 || to.write_all(&bytes[..count]).is_err() {
+            return close(from, to);
         }
+        sky.passed(count);
     }
-    for side in [from, to] {
-        drop(side.shutdown(Shutdown::Both));
-    }
+}
+
+fn close(one: &TcpStream, other: &TcpStream) {
+    drop((one.shutdown(Shutdown::Both), other.shutdown(Shutdown::Both)));
 }
 
 #[test]

@@ -4,7 +4,6 @@
 //! when their expiries are close.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt::Write as _;
 use std::process::Command;
 
 use base64::Engine as _;
@@ -12,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::etcd::{self, Etcd};
-use super::teleport::{Item, now_us};
+use super::teleport::{Item, hex, now_us};
 
 /// How far apart two expiries may be. Teleport's own leases are equally coarse.
 pub const NEAR_US: i128 = 10_000_000;
@@ -160,11 +159,4 @@ pub fn are_near(source: &Lines, sink: &Lines) -> bool {
     let near = |a: Option<i128>, b: Option<i128>| a.zip(b).map_or(a == b, |(a, b)| (a - b).abs() <= NEAR_US);
     let same = |key: &String| source.get(key).zip(sink.get(key)).is_some_and(|(a, b)| a.0 == b.0 && near(a.1, b.1));
     source.len() == sink.len() && source.keys().all(same)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
 }

@@ -1,4 +1,4 @@
-//! Real PostgreSQL servers: two instances, started once per test run, which end with it.
+//! Real PostgreSQL servers: a few shared instances, which start once per test run and end with it.
 //!
 //! The tests use the newest installed major version from 13 on, or the one in `DRIFTLESS_TEST_PG_BIN`. PostgreSQL
 //! refuses to run as root, so a root test run starts it as an unprivileged user.
@@ -37,6 +37,12 @@ pub fn primary() -> &'static Pg {
 pub fn secondary() -> &'static Pg {
     static SERVER: OnceLock<Pg> = OnceLock::new();
     SERVER.get_or_init(|| Pg::start("secondary", &[]))
+}
+
+/// The shared instance for tests that search all files of a server. It stays small.
+pub fn searched() -> &'static Pg {
+    static SERVER: OnceLock<Pg> = OnceLock::new();
+    SERVER.get_or_init(|| Pg::start("searched", &[]))
 }
 
 /// The directory of the server's programs.
@@ -143,11 +149,13 @@ impl Pg {
             "listen_addresses=127.0.0.1",
             "wal_level=logical",
             "max_wal_senders=40",
-            // All tests share two servers, and a stream that a test leaves behind keeps its slot.
+            // Tests share servers, and a stream that a test leaves behind keeps its slot.
             "max_replication_slots=400",
             "max_connections=200",
             "shared_buffers=128MB",
             "fsync=off",
+            // Autovacuum would visit each of the hundreds of databases once a minute.
+            "autovacuum_naptime=1h",
             "wal_sender_timeout=10s",
             "log_statement=none",
             // The application name in brackets separates the statements of driftless from those of a test's own psql.

@@ -12,10 +12,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
+use super::until::within;
 use super::{scale, secrets};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
@@ -181,25 +182,19 @@ impl Site {
     }
 
     /// Waits until `is` holds. On a timeout it fails with `what` and the log.
-    pub fn wait(&self, what: &str, patience: Duration, mut is: impl FnMut() -> bool) {
-        let deadline = Instant::now() + patience;
-        while !is() {
-            assert!(Instant::now() < deadline, "{what}\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+    pub fn wait(&self, what: &str, patience: Duration, is: impl FnMut() -> bool) {
+        assert!(within(patience, is), "{what}\n{}", self.log());
     }
 
     /// Waits until the status of the first pipeline is as wanted, and returns it. On a timeout it fails with `what`.
     pub fn until(&self, what: &str, patience: Duration, wanted: impl Fn(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + patience;
-        loop {
-            let status = self.status();
-            if wanted(&status) {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "{what}: not within {patience:?}; {status}\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let mut status = Value::Null;
+        let is_wanted = within(patience, || {
+            status = self.status();
+            wanted(&status)
+        });
+        assert!(is_wanted, "{what}: not within {patience:?}; {status}\n{}", self.log());
+        status
     }
 
     /// The number of the first head that the program surely requests after this call. The next one may
@@ -283,14 +278,8 @@ impl Running {
 
     /// Waits until the process ends by itself.
     pub fn ended(mut self, patience: Duration) -> ExitStatus {
-        let deadline = Instant::now() + patience;
-        loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "process {} has not ended within {patience:?}", self.pid());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        assert!(within(patience, || !self.is_running()), "process {} has not ended within {patience:?}", self.pid());
+        self.child.wait().unwrap()
     }
 }
 

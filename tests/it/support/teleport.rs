@@ -180,10 +180,12 @@ fn days_from_civil(year: i128, month: i128, day: i128) -> i128 {
 
 /// Lower-case hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
+    // Dumps have megabytes, and `write!` is slow in a debug build.
+    let (digits, mut text) = (b"0123456789abcdef", vec![0; 2 * bytes.len()]);
+    for (at, byte) in bytes.iter().enumerate() {
+        (text[2 * at], text[2 * at + 1]) = (digits[usize::from(byte >> 4)], digits[usize::from(byte & 15)]);
+    }
+    String::from_utf8(text).unwrap()
 }
 
 /// Writes to a program's standard input. Fails with the program's standard error.
