@@ -110,8 +110,8 @@ impl Special for Server {
 
     fn fed_from<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
         Box::pin(async move {
-            let client = self.endpoint.session(&Session::ADMIN).await?;
-            ledger::feeder(&client, place).await
+            let client = self.endpoint.borrow().await?;
+            ledger::feeder(&client, place).await.inspect(|_| client.give_back())
         })
     }
 
@@ -183,7 +183,7 @@ impl Server {
     async fn ask_identity(&self) -> Result<Option<String>> {
         const WHO: &str = "select c.system_identifier::text || '/' || d.oid::text \
              from pg_catalog.pg_control_system() c, pg_catalog.pg_database d where d.datname = pg_catalog.current_database()";
-        let client = self.endpoint.session(&Session::ADMIN).await?;
+        let client = self.endpoint.borrow().await?;
         let answer = match client.query_one(WHO, &[]).await {
             Ok(answer) => Some(answer),
             // Some services do not let every role read the identifier. Then the identity is unknown, which is not a
@@ -191,6 +191,7 @@ impl Server {
             Err(error) if error.code().is_some() => None,
             Err(error) => return Err(translate(&error, "read the identity of the PostgreSQL server")),
         };
+        client.give_back();
         Ok(answer.and_then(|row| row.try_get::<_, String>(0).ok()).map(|id| format!("pg/{id}")))
     }
 

@@ -20,6 +20,7 @@ pub mod teleport;
 use std::sync::Arc;
 
 use crate::backends::postgres::Options;
+use crate::backends::postgres::conn::Spare;
 use crate::backends::postgres::writer::PgWriter;
 use crate::backends::postgres::writer::destination::Destination;
 use crate::backends::postgres::writer::session::Session;
@@ -43,6 +44,8 @@ const SHARE: usize = 8;
 pub struct PgSink {
     destination: Arc<Destination>,
     beats: beat::Beats,
+    /// The session that has last read a stream's record.
+    spare: Spare<Session>,
 }
 
 impl PgSink {
@@ -51,7 +54,8 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self { destination: Arc::new(Destination::new(options)?), beats: beat::Beats::default() })
+        let (beats, spare) = Default::default();
+        Ok(Self { destination: Arc::new(Destination::new(options)?), beats, spare })
     }
 
     fn watched<'a, T: 'a>(
@@ -75,8 +79,8 @@ impl Sink for PgSink {
 
     fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
         self.watched("the destination's records", async move {
-            let session = Session::open(&self.destination).await?;
-            ledger::inspect(&session.client, stream).await
+            let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
+            ledger::inspect(&session.client, stream).await.inspect(|_| session.give_back())
         })
     }
 

@@ -19,6 +19,7 @@ use crate::backends::postgres::conn::passfile::{self, Wanted};
 use crate::backends::postgres::conn::replication::ReplicationConn;
 use crate::backends::postgres::conn::secret::Secret;
 use crate::backends::postgres::conn::session::Session;
+use crate::backends::postgres::conn::spare::{Borrowed, Spare};
 use crate::backends::postgres::conn::stream::Stream;
 use crate::backends::postgres::conn::tls::TlsSetup;
 use crate::backends::postgres::conn::{service, token};
@@ -39,6 +40,7 @@ struct Inner {
     application_name: String,
     /// The connection string with its `${file:…}` references, to read a password that was changed.
     configured: Option<yaml::Secret>,
+    spare: Spare<Client>,
 }
 
 impl Endpoint {
@@ -64,14 +66,13 @@ impl Endpoint {
 
     fn made(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<yaml::Secret>) -> Self {
         let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
-        Self(Arc::new(Inner { info, auth, application_name, configured }))
+        Self(Arc::new(Inner { info, auth, application_name, configured, spare: Spare::default() }))
     }
 
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
-        let Inner { info, auth, application_name, .. } = &*self.0;
-        let info = ConnInfo { dbname: name.to_owned(), ..info.clone() };
-        Self(Arc::new(Inner { info, auth: *auth, application_name: application_name.clone(), configured: None }))
+        let application_name = Some(self.0.application_name.clone());
+        Self::from_info(ConnInfo { dbname: name.to_owned(), application_name, ..self.0.info.clone() }, self.0.auth, "")
     }
 
     /// Returns the parsed connection string.
@@ -91,6 +92,11 @@ impl Endpoint {
         let (client, settings) = self.search(&DriverLogin).await.map_err(Error::by_the_other_side)?;
         session.prepare(&client, &settings).await?;
         Ok(client)
+    }
+
+    /// Returns a session with the settings [`Session::ADMIN`], for a short query that changes nothing.
+    pub async fn borrow(&self) -> Result<Borrowed<Client>> {
+        self.0.spare.borrow(self.session(&Session::ADMIN), |client| client).await
     }
 
     /// Connects to the database in replication mode.

@@ -155,7 +155,7 @@ impl PgStore {
     /// Reads the tables from the catalog, and returns how to read each. Keeps the plan of each table that did not
     /// change.
     async fn load(&self) -> Result<Vec<Arc<Plan>>> {
-        let client = self.sessions.endpoint().session(&Session::ADMIN).await?;
+        let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
             View::Source(scope, need) => {
                 let found = tables::shown(&client, scope, *need, self.publication.as_deref()).await?;
@@ -166,12 +166,14 @@ impl PgStore {
             }
             View::TeleportSink => catalog::teleport_counterpart(&client).await?.into_iter().collect(),
             View::RawSink { source, scope } => {
-                let source = source.session(&Session::ADMIN).await?;
+                let source = source.borrow().await?;
                 let found = tables::shown(&source, scope, Need::Scan, self.publication.as_deref()).await?;
+                source.give_back();
                 catalog::counterparts(&client, &found.tables).await?
             }
             View::Copy(shapes) => catalog::counterparts(&client, shapes).await?,
         };
+        client.give_back();
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
         let mut loaded = Vec::with_capacity(shapes.len());
         for shape in shapes {
@@ -203,9 +205,11 @@ impl PgStore {
     /// Fails unless all tables that the configuration names can be shown.
     async fn whole(&self) -> Result<()> {
         let View::Source(scope, need) = &self.view else { return Ok(()) };
-        let client = self.sessions.endpoint().session(&Session::ADMIN).await?;
+        let client = self.sessions.endpoint().borrow().await?;
         let need = if self.publication.is_some() { Need::Tail } else { *need };
-        catalog::find(&client, scope, need).await?.all().map(drop)
+        let found = catalog::find(&client, scope, need).await?;
+        client.give_back();
+        found.all().map(drop)
     }
 
     fn known(&self, table: &str) -> Option<Arc<Plan>> {

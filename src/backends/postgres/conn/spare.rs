@@ -1,0 +1,69 @@
+//! Reuses a session for short queries that follow each other.
+//!
+//! The start of a pipeline asks dozens of questions. A new session for each would cost a login, several round trips
+//! and a new server process. An idle session is closed soon, so a failover or a changed password shows as before.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+use crate::error::Result;
+
+/// LIMIT: how long after its login a session may be reused.
+const LIFE: Duration = Duration::from_secs(2);
+
+/// Holds a session while it is idle. Only a timer owns the slot, so the session ends with the timer.
+type Slot<T> = Mutex<Option<T>>;
+
+/// The session that was opened last, until its [`LIFE`] ends.
+pub struct Spare<T>(Mutex<Weak<Slot<T>>>);
+
+/// A session in use. It is closed when dropped, because it may still be in a query or a transaction.
+pub struct Borrowed<T> {
+    session: T,
+    slot: Weak<Slot<T>>,
+}
+
+impl<T> Default for Spare<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Send + 'static> Spare<T> {
+    /// Returns the idle session, or else the one that `open` makes. `client` returns a session's connection.
+    pub async fn borrow(&self, open: impl Future<Output = Result<T>>, client: fn(&T) -> &Client) -> Result<Borrowed<T>> {
+        let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let idle = slot.upgrade().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        if let Some(session) = idle.filter(|session| !client(session).is_closed()) {
+            return Ok(Borrowed { session, slot });
+        }
+        let (session, owned) = (Box::pin(open).await?, Arc::default());
+        let slot = Arc::downgrade(&owned);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&slot);
+        tokio::spawn(async move {
+            tokio::time::sleep(LIFE).await;
+            drop(owned);
+        });
+        Ok(Borrowed { session, slot })
+    }
+}
+
+impl<T> Borrowed<T> {
+    /// Offers the session for reuse. The caller must have ended all its queries and transactions.
+    pub fn give_back(self) {
+        if let Some(slot) = self.slot.upgrade() {
+            slot.lock().unwrap_or_else(PoisonError::into_inner).replace(self.session);
+        }
+    }
+}
+
+impl<T> Deref for Borrowed<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.session
+    }
+}
