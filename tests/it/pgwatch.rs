@@ -274,6 +274,7 @@ async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
             site.write(1);
         }
         continue_while_there(tail.as_mut()).await;
+        tokio::time::sleep(Duration::from_millis(if enough { 500 } else { 0 })).await;
     }
     assert!(site.retained() < 2 * LIMIT, "the test stays below the last limit");
     assert_eq!(site.slots(), "1");

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 use crate::support::pg;
@@ -129,25 +130,11 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
     }
 }
 
-fn base64(text: &str) -> Vec<u8> {
-    const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (mut word, mut bits, mut out) = (0_u32, 0, Vec::new());
-    for letter in text.bytes().filter(|letter| *letter != b'=') {
-        word = word << 6 | LETTERS.iter().position(|known| *known == letter).unwrap() as u32;
-        bits += 6;
-        if bits >= 8 {
-            bits -= 8;
-            out.push((word >> bits) as u8);
-        }
-    }
-    out
-}
-
 /// A field as text, or its base64 form from the field's other name.
 fn field(line: &Value, name: &str) -> Vec<u8> {
     match &line[name] {
         Value::String(text) => text.clone().into_bytes(),
-        _ => base64(line[format!("{name}_base64")].as_str().unwrap()),
+        _ => BASE64_STANDARD.decode(line[format!("{name}_base64")].as_str().unwrap()).unwrap(),
     }
 }
 
@@ -207,7 +194,8 @@ fn size(folder: &Path) -> u64 {
     entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-fn until(what: &str, site: &Site, mut is: impl FnMut() -> bool) {
+/// Waits for a state that lasts only some milliseconds.
+fn catch(what: &str, site: &Site, mut is: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !is() {
         assert!(Instant::now() < deadline, "{what}\n{}", site.log());
@@ -236,15 +224,15 @@ fn begun_anew(name: &str, source: &Source) {
         });
         let tested = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let program = site.start("run", &[]);
-            until("the journal has pages of the snapshot", &site, || size(&folder) > 1 << 20);
+            catch("the journal has pages of the snapshot", &site, || size(&folder) > 1 << 20);
             program.kill();
             assert_eq!(whole(&site), 0, "the kill must come before the end of the snapshot");
             assert_eq!(site.done("journal verify", &[])["sound"], true);
 
             let program = site.start("run", &[]);
-            until("a snapshot is complete", &site, || whole(&site) == 1);
+            site.wait("a snapshot is complete", PATIENCE, || whole(&site) == 1);
             let at = round.load(Ordering::Relaxed);
-            until("the writer has continued", &site, || round.load(Ordering::Relaxed) > at + 3);
+            site.wait("the writer has continued", PATIENCE, || round.load(Ordering::Relaxed) > at + 3);
             program
         }));
         stop.store(true, Ordering::Relaxed);
@@ -292,14 +280,14 @@ fn a_snapshot_is_taken_every_period_or_never() {
     let site = Site::new("snapshots-period", &yaml("0"));
     let capture = site.start("capture", &[]);
     let journal = site.folder().join("state/s/journal");
-    until("the capture has begun", &site, || size(&journal) > 0);
+    site.wait("the capture has begun", PATIENCE, || size(&journal) > 0);
     source.put(&Item { key: "/apps/one".into(), ..items(1)[0].clone() });
-    until("the journal has a change", &site, || site.run("journal show", &[]).stdout.contains("\"op\""));
+    site.wait("the journal has a change", PATIENCE, || site.run("journal show", &[]).stdout.contains("\"op\""));
     assert!(capture.stop(PATIENCE).success());
     assert_eq!(whole(&site), 0);
     site.configure(&yaml("1s"));
     let capture = site.start("capture", &[]);
-    until("three snapshots are complete", &site, || journal.is_dir() && whole(&site) >= 3);
+    site.wait("three snapshots are complete", PATIENCE, || journal.is_dir() && whole(&site) >= 3);
     assert!(capture.stop(PATIENCE).success());
     let listing = site.done("journal ls", &[]);
     let ended = listing["snapshots"].as_array().unwrap().iter().map(|snapshot| snapshot["ended"].as_str().unwrap());

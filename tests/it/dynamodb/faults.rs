@@ -244,11 +244,9 @@ fn an_interrupted_table_creation_is_finished_at_the_next_start() {
     let rule = json!({"operation": "UpdateTimeToLive", "times": 1_000_000, "fault": "internal_error"});
     server.service.simulate("script", &json!({"rules": [rule]}));
     let running = site.start("run", &[]);
-    let deadline = std::time::Instant::now() + Duration::from_secs(60);
-    while server.service.simulate("world", &json!({}))["calls"]["UpdateTimeToLive"]["all"].as_u64().unwrap_or(0) == 0 {
-        assert!(std::time::Instant::now() < deadline, "{}", site.log());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    site.wait("the program tries to enable expiry", Duration::from_secs(60), || {
+        server.service.simulate("world", &json!({}))["calls"]["UpdateTimeToLive"]["all"].as_u64() > Some(0)
+    });
     running.kill();
     let expiry = |table: &str| {
         let said = server.call("describe_time_to_live", &json!({"TableName": table}));

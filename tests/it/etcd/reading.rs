@@ -141,7 +141,8 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
     let server = Etcd::start("large", Release::New, &Setup::default());
     let value = vec![b'x'; 1_400_000];
     for n in 0..40 {
-        server.write(&[(format!("/t/large/{n:02}").into_bytes(), Some(value.clone()))]);
+        // `etcdctl txn` needs half a second to parse such a value.
+        etcd::run(server.ctl_command(&["put", &format!("/t/large/{n:02}")]), &value).unwrap();
     }
     let small: Vec<_> = (0..2_000).map(|n| (format!("/t/a/{n:04}").into_bytes(), b"v".to_vec())).collect();
     put_all(&server, &small);

@@ -99,7 +99,6 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
     site.until_caught_up(PATIENCE);
     let (days, at) = (pick(4, 70), pick([2, 4], [7, 70]));
     let mut sizes = Vec::new();
-    let begun = Instant::now();
     for day in 1..=days {
         // A virtual day in a few steps. No step leaves a shard unread for a day.
         for hour in [4, 4, 4, 4, 4, 4] {
@@ -107,10 +106,7 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
             source.put(&format!("/nodes/{day}"), format!("{day}-{hour}").as_bytes(), None);
             let told = source.open_shards();
             let follows = || ledger(&sink).iter().filter(|shard| told.contains(shard)).count() == told.len();
-            while !follows() {
-                assert!(begun.elapsed() < 10 * PATIENCE, "day {day}: {}", site.log());
-                std::thread::sleep(Duration::from_millis(10));
-            }
+            site.wait(&format!("day {day}: the checkpoint has all open shards"), PATIENCE, follows);
         }
         if day % 5 == 2 {
             running.kill();

@@ -256,7 +256,7 @@ impl Case {
             over = over.max(left.len());
             let why = || format!("seed {}: {left:?} are not forgotten\n{}", self.seed, self.site.log());
             assert!(begun.elapsed() < PATIENCE, "{}", why());
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(250));
         }
         assert!(over > 0, "seed {}: no shard was closed, so the test proves nothing", self.seed);
         self.write(20);
@@ -334,7 +334,7 @@ impl Observer {
                         values.push(value);
                     }
                 }
-                std::thread::sleep(Duration::from_millis(if full() { 10 } else { 20 }));
+                std::thread::sleep(Duration::from_millis(if full() { 10 } else { 50 }));
             }
             (looks, seen)
         });
