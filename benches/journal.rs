@@ -1,6 +1,6 @@
 //! The journal compared with the bare disk, and its replay through the engine.
 //!
-//! **Append** is a capture as in `run`. A source that costs nothing fills the relay's batches. The relay's scribe makes
+//! **Append** is a capture as in `run`. A source that costs nothing fills the relay's batches. The appender makes
 //! frames and writes them to the disk. The time ends when the source may forget the last change, because an fsync has
 //! returned. In turns with the capture, and in the same folder, the bench writes the same number of bytes
 //!
@@ -34,7 +34,7 @@ use driftless::engine::status::Shared;
 use driftless::error::Error;
 use driftless::journal::past::{Nothing, Past, Span, Speed};
 use driftless::journal::relay::{Ack, Relay, Wanted};
-use driftless::journal::{Disk, DiskFile, Folder, KEY, Key, Keys, Options, Outrun, Retention};
+use driftless::journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
 use driftless::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table};
 use driftless::pool::Pool;
 use driftless::sink::Limits;
@@ -333,7 +333,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
                 ..Options::new("bench")
             }),
             keys,
-            retention: Retention { bytes: 1 << 40, age: i64::MAX, outrun: Outrun::Nothing },
+            retention: Retention { bytes: 1 << 40, age: i64::MAX, outrun: Eviction::Nothing },
             snapshots: None,
             now: || 1_700_000_000_000_000,
         },
@@ -477,13 +477,13 @@ async fn engine(span: Span, total: u64) -> Duration {
             parallel: 1,
             force: true,
             prune: false,
-            by_difference: false,
+            starts_with_diff: false,
             replace_copy: false,
             takeover: false,
         },
         source: Arc::clone(&past) as Arc<dyn Source>,
         source_store: Arc::new(Nothing),
-        source_place: None,
+        source_identity: None,
         sink: Arc::new(sink.clone()),
         sink_store: Arc::new(Nothing),
         converter,

@@ -2,7 +2,7 @@
 //! converter and never names a backend.
 //!
 //! The *body* of a row is everything but its key, in the backend's own encoding. A *put* has the whole body. A *patch*
-//! lacks some parts that did not change, its *holes*.
+//! is a partial update: it omits some unchanged parts of the body, called *holes*.
 
 pub mod columns;
 
@@ -37,11 +37,11 @@ pub enum LeftOut {
     Empty,
     /// The item or its key is larger than the sink takes.
     TooLarge,
-    /// The row is no valid audit event, or the sink would refuse one of its values.
+    /// The row is not a valid audit event, or the sink would refuse one of its values.
     Malformed,
 }
 
-/// The size in bytes of the largest item that a sink takes, as far as it is known. All clones share one number.
+/// The size in bytes of the largest item that a sink accepts, as far as it is known. All clones share one number.
 #[derive(Clone, Debug)]
 pub struct Largest(Arc<AtomicUsize>);
 
@@ -85,8 +85,8 @@ pub trait Converter: Send + Sync {
     /// clears. `now` decides whether the item has expired.
     fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict>;
 
-    /// Fills the holes of the body of `patch` from `older`, an earlier image of the row in the source's encoding.
-    /// Appends the result to `out`. Returns true if no hole is left, which makes the patch a put.
+    /// Completes `patch` with the parts that it omits, taken from `older`, an earlier image of the row in the source's
+    /// encoding. Appends the result to `out`. Returns true if the result is a whole body, which makes the patch a put.
     fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool>;
 
     /// Returns whether a source row and a sink row of one key have equal values and expiries. Compares expiries in the
@@ -123,16 +123,14 @@ pub trait Converter: Send + Sync {
 
 /// Reads and changes the Teleport items that one backend stores in its bodies.
 pub trait Bodies: Send + Sync {
-    /// Returns whether the item has an expiry, even one that has passed. Returns `None` if the row is a patch without
-    /// this part of the body.
+    /// Returns whether the item has an expiry, even a past one. Returns `None` for a patch that omits the expiry.
     fn expires(&self, row: Row<'_>) -> Result<Option<bool>>;
 
-    /// Returns the item's value, which may be empty. Returns `None` if the row is a patch without this part of the
-    /// body.
+    /// Returns the item's value, which may be empty. Returns `None` for a patch that omits the value.
     fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>>;
 
-    /// Appends the row's body to `out` with another key or another value, if these are given. Everything else stays,
-    /// also the holes of a patch. If the body would not change, appends nothing and returns false.
+    /// Appends the row's body to `out`, with `key` and `value` replaced if they are given. Parts that a patch omits
+    /// stay omitted. If the body would not change, appends nothing and returns false.
     fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool>;
 }
 
@@ -147,7 +145,7 @@ pub trait Events: Send + Sync {
     /// Returns whether the event in `row` has the type `kind`. Cheaper than [`Events::decode`].
     fn has_kind(&self, row: Row<'_>, kind: &str) -> bool;
 
-    /// Returns the event in `row`, or `None` if the row is no valid event.
+    /// Returns the event in `row`, or `None` if the row is not a valid event.
     fn decode(&self, row: Row<'_>) -> Option<Event>;
 
     /// Returns the key and the body of `event` in [`Events::table`], or why the backend cannot hold the event.

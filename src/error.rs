@@ -34,12 +34,12 @@ pub enum Fault {
     Transient,
     /// Like [`Fault::Transient`], but the other side asked to wait this long before a retry.
     Throttled(Duration),
-    /// The sink has lost changes that a lane sent, for example in an open transaction. Or it accepts them only in
-    /// smaller commits. Start again from the checkpoint.
+    /// The sink has lost uncommitted changes of a lane, for example with an open transaction, or it needs smaller
+    /// commits: start again from the checkpoint.
     StageLost,
     /// Another process has claimed the stream: stop at once, exit code 3.
     Fenced,
-    /// The source no longer has the changes after the stream's checkpoint, or the checkpoint belongs to another lineage
+    /// The source no longer has the changes after the stream's checkpoint, or the checkpoint belongs to another history
     /// of the source. This is a gap, which a resync corrects.
     PositionLost,
     /// The sink refuses one change, because it is too large or violates a constraint: stop and name the change.
@@ -52,7 +52,7 @@ pub enum Fault {
     /// exit code 2.
     Live,
     /// A server refuses a login, denies a permission, or lacks a table. A stream that has worked before retries,
-    /// because a failover, a password rotation or a rename is soon over. Any other stream stops, as for
+    /// because the cause may be a failover, a password rotation or a rename. Any other stream stops, as for
     /// [`Fault::Config`].
     Refused,
     /// The pipeline was asked to stop. This is not a failure.
@@ -63,13 +63,13 @@ pub enum Fault {
 
 impl Fault {
     /// Returns whether a retry may succeed a moment later.
-    pub fn passes(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(self, Self::Transient | Self::Throttled(_))
     }
 
     /// Returns whether a stream that has worked before may recover without a change of its configuration.
-    pub fn may_pass(self) -> bool {
-        self.passes() || self == Self::Refused
+    pub fn is_recoverable(self) -> bool {
+        self.is_transient() || self == Self::Refused
     }
 }
 
@@ -152,7 +152,7 @@ impl Error {
     /// Marks an error that can be corrected at the server, without a change of driftless' configuration:
     /// [`Fault::Config`] becomes [`Fault::Refused`].
     #[must_use]
-    pub fn by_the_other_side(mut self) -> Self {
+    pub fn blame_server(mut self) -> Self {
         if self.0.fault == Fault::Config {
             self.0.fault = Fault::Refused;
         }

@@ -25,12 +25,12 @@ pub enum LaneState {
     },
 }
 
-/// Decides whether `claim` may take its lane. Call it before you disturb the lane's owner.
+/// Decides whether `claim` may take its lane. Call it before you interrupt the lane's current owner.
 ///
 /// # Errors
 /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
-/// Transient, if the claim is allowed only for an idle lane, and the lane's owner is at work. Bug, if the stream does
-/// not have this lane.
+/// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the stream does not have
+/// this lane.
 pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("{claim}: {what}");
     if claim.lane >= claim.scope.lanes {
@@ -44,13 +44,13 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
             Err(Error::fenced(refused("another process has claimed it")))
         }
         LaneState::Claimed { number, .. } if claim.still.is_some_and(|still| still != number) => {
-            Err(Error::transient(refused("its owner is at work again")))
+            Err(Error::transient(refused("its owner has committed again")))
         }
         LaneState::Claimed { .. } => Ok(()),
     }
 }
 
-/// Fails if the stream began with another layout than the claim has.
+/// Fails if the claim's layout differs from `layout`, with which the stream began.
 ///
 /// # Errors
 /// Config, if the layouts differ.
@@ -98,7 +98,7 @@ pub struct Takeover {
 
 impl Takeover {
     /// Decides what `claim` changes. `known` is the stream's record, with its [`Takeover::floor`]. `replaced` says that
-    /// the data of the old lanes is gone, so that the lanes must start again.
+    /// the sink has lost the copied data, so that the lanes must start again.
     ///
     /// # Errors
     /// Those of [`admit`] and [`refuse_other_layout`].
@@ -128,7 +128,7 @@ pub fn slot_of(partition: &PartitionId, slots: usize) -> usize {
     bucket(partition.as_str().as_bytes(), slots)
 }
 
-/// How a commit relates to its lane's record under one epoch (invariant 2 in ARCHITECTURE.md).
+/// Whether a commit is the next one of its lane, or was already applied (invariant 2 in ARCHITECTURE.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitState {
     /// The commit is the next one.
@@ -138,9 +138,8 @@ pub enum CommitState {
 }
 
 impl CommitState {
-    /// Compares a commit with its lane's record. `record` is the number of the last commit in the record, and `number`
-    /// is that of the commit to compare. `given` is the highest number of any commit that this writer got since it
-    /// claimed the lane.
+    /// Compares the commit `number` with `record`, the number of the last commit in the lane's record. `given` is the
+    /// highest commit number that the engine has passed to this writer since the claim.
     ///
     /// # Errors
     /// Bug, if commits between `record` and `number` are missing, or if `record` is beyond `given`. No other process
@@ -154,7 +153,7 @@ impl CommitState {
             return Err(Error::bug(format!("the lane is at commit {record}, so commits before {number} are missing")));
         }
         if record > given.max(number) {
-            return Err(Error::bug(format!("the lane is at commit {record}, but its owner sent none beyond {given}")));
+            return Err(Error::bug(format!("the lane is at commit {record}, but its owner sent only up to {given}")));
         }
         Ok(Self::Landed)
     }

@@ -11,29 +11,28 @@ use tokio::sync::{Semaphore, watch};
 /// Pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections on `listener`, and handles each with `converse`, at most `most` at a time. Further connections
-/// wait. When `stop` becomes true, closes all open connections and returns. `whose` is the name of the server in log
-/// messages.
+/// Accepts connections on `listener`, and passes each to `handle`, at most `limit` at a time. Further connections wait.
+/// When `stop` becomes true, closes all open connections and returns. `name` identifies the server in log messages.
 pub async fn serve<C>(
     listener: &TcpListener,
-    whose: &'static str,
-    most: usize,
+    name: &'static str,
+    limit: usize,
     mut stop: watch::Receiver<bool>,
-    converse: impl Fn(TcpStream) -> C,
+    handle: impl Fn(TcpStream) -> C,
 ) where
     C: Future<Output = ()> + Send + 'static,
 {
     let mut connections = tokio::task::JoinSet::new();
-    let places = Arc::new(Semaphore::new(most));
+    let permits = Arc::new(Semaphore::new(limit));
     let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
     tokio::pin!(stopped);
     loop {
-        let place = tokio::select! {
+        let permit = tokio::select! {
             biased;
             () = &mut stopped => return,
-            place = Arc::clone(&places).acquire_owned() => place,
+            permit = Arc::clone(&permits).acquire_owned() => permit,
         };
-        let Ok(place) = place else { return };
+        let Ok(permit) = permit else { return };
         while connections.try_join_next().is_some() {}
         let stream = tokio::select! {
             biased;
@@ -42,16 +41,16 @@ pub async fn serve<C>(
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     // Most likely the process is out of file descriptors: give it time to close some.
-                    tracing::warn!(%error, "{whose} could not accept a connection");
+                    tracing::warn!(%error, "{name} could not accept a connection");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
             },
         };
-        let conversation = converse(stream);
+        let handling = handle(stream);
         connections.spawn(async move {
-            conversation.await;
-            drop(place);
+            handling.await;
+            drop(permit);
         });
     }
 }

@@ -14,18 +14,18 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits ten times as long before it returns free memory to
 /// the system. With its default of 1000, the resident memory of a stream swings by half. With less than 50, the
 /// allocator returns memory that it soon needs again, and the system must clear that memory each time.
-const SOON: c_long = 50;
+const PURGE_DELAY_MS: c_long = 50;
 
 fn main() -> ExitCode {
-    keep_pages_small();
-    give_back_soon();
+    disable_huge_pages();
+    shorten_purge_delay();
     driftless::cli::main().into()
 }
 
 /// Disables transparent huge pages. A page of 2 MiB stays resident and is cleared as a whole, even if little of it is
 /// used. Without such pages `driftless run` needs a quarter less memory, and less processor time. A kernel without them
 /// refuses the call, which is harmless.
-fn keep_pages_small() {
+fn disable_huge_pages() {
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
         rustix::thread::disable_transparent_huge_pages(true).unwrap_or(());
@@ -34,9 +34,9 @@ fn keep_pages_small() {
 
 /// Makes the allocator return free memory soon, unless the user has set the allocator's own environment variable.
 #[allow(unsafe_code)] // A function of the allocator's interface that has no safe wrapper.
-fn give_back_soon() {
+fn shorten_purge_delay() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         // SAFETY: the call only stores a number, and `main` makes it before it starts other threads.
-        unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, SOON) };
+        unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) };
     }
 }

@@ -1,15 +1,15 @@
 //! A pool with a fixed number of batch buffers, which creates the backpressure.
 //!
-//! A *batch* holds consecutive changes of a source. To read further, a source needs an empty batch. So all batches
-//! together limit the memory for changes in flight. A batch returns to the pool when the last lane has committed its
-//! share of the batch. A slow sink slows its source down here and nowhere else.
+//! A *batch* holds consecutive changes of a source. To read further, a source needs an empty batch. So the pool limits
+//! the memory for changes in flight. A batch returns to the pool when the last lane has committed its share of the
+//! batch. This is the only way in which a slow sink slows down its source.
 
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use tokio::sync::Semaphore;
 
-use crate::model::{Batch, Buffers, Home};
+use crate::model::{Batch, Buffers, Recycler};
 
 /// Hands out empty batches. Clones share one pool and are cheap.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ impl Pool {
         let permit = self.0.credits.acquire().await.expect("the pool's semaphore is never closed");
         permit.forget();
         let buffers = self.0.spare_out.try_recv().unwrap_or_default();
-        Batch::with_buffers(buffers, Some(Arc::clone(&self.0) as Arc<dyn Home>))
+        Batch::with_buffers(buffers, Some(Arc::clone(&self.0) as Arc<dyn Recycler>))
     }
 
     /// Returns how many batches the pool has, free or in use.
@@ -64,8 +64,8 @@ impl Pool {
     }
 }
 
-impl Home for Inner {
-    fn welcome(&self, buffers: Buffers) {
+impl Recycler for Inner {
+    fn recycle(&self, buffers: Buffers) {
         // Drop a buffer that grew for one large change. Otherwise each buffer of the pool could stay as large as the
         // largest change so far.
         let buffers = if buffers.capacity() > 2 * self.batch_bytes { Buffers::default() } else { buffers };

@@ -19,7 +19,7 @@ pub struct Limits {
     pub bytes: usize,
     /// Whether the sink can *stage* changes: write them into an open transaction that is committed later. Then a source
     /// transaction of any size stays one commit. Other sinks get a large transaction in pieces. The position after such
-    /// a piece has an ordinal, which counts the changes of the transaction up to there.
+    /// a piece has an ordinal: the number of the transaction's changes so far.
     pub stage: bool,
     /// Largest number of commits of one lane that may be in flight at the same time.
     pub in_flight: usize,
@@ -52,7 +52,7 @@ pub trait Sink: Send + Sync {
     /// current epoch. Neither waits for a stage, a commit or a claim, nor delays them. The future may be dropped at any
     /// time.
     ///
-    /// The result decides nothing, because only commits check who owns a lane. A sink may ignore heartbeats if the
+    /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
     /// owner's open transaction blocks every claim.
     fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()>;
 
@@ -61,12 +61,12 @@ pub trait Sink: Send + Sync {
     /// for [`Sink::settle`].
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()>;
 
-    /// Returns the reasons why [`Sink::claim`], [`Sink::prepare`] or the server would fail later, as far as they can be
-    /// found before the first row is copied. Runs the same checks as `claim` and `prepare`, and changes nothing.
+    /// Returns the problems that would later make [`Sink::claim`], [`Sink::prepare`] or the server fail, if they show
+    /// before the copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
     fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>>;
 
-    /// Returns the names of the tables that lack rows which a resumed stream has already written. That happens if an
-    /// operator has dropped such a table, or has added a column without its values. Changes nothing.
+    /// Returns the names of the tables that have lost data which the stream has written. That happens if an operator
+    /// has dropped a table, or has added a column without its values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
     /// [`crate::model::StreamMark::Replaced`] instead.

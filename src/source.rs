@@ -15,7 +15,7 @@ use crate::pool::Pool;
 pub type Fut<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 /// A function that asks a source for the unique identity of its store. It returns `None` if the source cannot tell.
-pub type AskPlace = Box<dyn Fn() -> Fut<'static, Option<String>> + Send + Sync>;
+pub type AskIdentity = Box<dyn Fn() -> Fut<'static, Option<String>> + Send + Sync>;
 
 /// A function that reads the mark that `promote` left in a store. It returns `None` if the store has no such mark.
 pub type AskPromotion = Box<dyn Fn() -> Fut<'static, Option<Promotion>> + Send + Sync>;
@@ -41,8 +41,8 @@ pub trait Source: Send + Sync {
     /// tables that the source cannot stream until an operator acts. [`Source::concern`] reports these tables.
     fn repin(&self) -> Fut<'_, Checkpoint>;
 
-    /// Returns the position from which the source already keeps its history for this stream, or `None` if the source
-    /// does not know. A tail can start there, and no sink of the stream is behind this position.
+    /// Returns the position from which the source already retains its history for this stream, or `None` if the source
+    /// does not know. A tail can start there, and every sink of the stream has reached this position.
     fn kept(&self) -> Fut<'_, Option<Checkpoint>>;
 
     /// If the source has a journal, makes the journal store every change after the pin `from`. Called before a copy
@@ -54,8 +54,8 @@ pub trait Source: Send + Sync {
     /// history after `from`, and must not have been told to forget it. `from` must have the same lineage as the source,
     /// and must not be beyond the head. If the proof fails, the error is [`crate::error::Fault::PositionLost`].
     ///
-    /// `from` names every partition of the source that was pinned. The engine's own partitions in `from`, whose names
-    /// begin with `!`, are ignored.
+    /// `from` has a position for every partition that was pinned. The source ignores the engine's own partitions, whose
+    /// names begin with `!`.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
 
     /// Returns, in one sentence, a problem of the source's stream that a person must solve. The pipeline continues, but

@@ -17,17 +17,17 @@ pub struct Range {
     pub table: Arc<Table>,
 }
 
-/// The facts that a copy records about a table. They tell later whether the stream has brought all changes of the
-/// table.
+/// The identity and definition of a table, recorded when the table is copied. A later comparison of two stamps shows
+/// whether the stream may have missed changes of the table.
 #[derive(Clone, Debug)]
 pub struct Stamp {
-    /// Identity of the table. A table that was created earlier or later under the same name has another one.
+    /// Identity of the table. It changes if the table is dropped and created again under the same name.
     pub id: String,
-    /// The parts of the table's definition and publication whose change can make the stream lose row changes. Empty if
+    /// The parts of the table's definition and publication that decide which row changes the stream delivers. Empty if
     /// the store does not know them.
     pub fingerprint: String,
-    /// Returns whether the stream has brought every row change between two fingerprints of one table. The first
-    /// argument is the older fingerprint.
+    /// Given an older and a newer fingerprint of one table, returns whether the stream has delivered every row change
+    /// in between.
     pub goes_on: fn(&str, &str) -> bool,
 }
 
@@ -44,13 +44,13 @@ pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Range {
-    /// Returns the name of the part of this range between the keys `from` and `to`, for [`Store::range`]. Some stores
-    /// count `from` to that part, and others `to`. Returns `None` unless this range has all keys of a key-value layout.
+    /// Returns the name of the subrange between the keys `from` and `to`, for [`Store::range`]. Some stores include
+    /// `from` in the subrange, others `to`. Returns `None` unless this range spans all keys of a key-value layout.
     pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }
 
-    /// Returns the lower bound of `part`. Returns `None` unless [`Range::part`] could have made its name.
+    /// Returns the lower bound of the subrange `part`. Returns `None` if its name is not from [`Range::part`].
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }
@@ -81,8 +81,8 @@ pub trait Store: Send + Sync {
     /// name. A destination that does not exist yet has none. A source that does not exist is an error.
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>>;
 
-    /// Returns the facts that a copy records about a table. `table` must come from [`Store::tables`]. Returns `None` if
-    /// a copy records none for this table.
+    /// Returns the current [`Stamp`] of `table`, which must come from [`Store::tables`]. Returns `None` if the store
+    /// has no stamp for this table.
     fn stamp(&self, table: &Table) -> Option<Stamp>;
 
     /// Divides the store into about `count` ranges of similar size, at least one per table. Together they cover every
@@ -100,7 +100,7 @@ pub trait Store: Send + Sync {
     /// A row that does not change during a scan is in exactly one of its pages. A row that is added after the first
     /// page may be missing. So before you scan a store that changes, start to follow it.
     ///
-    /// Reads the rows anew at each call, because `src/engine/flow/window.rs` depends on it. Only a frozen store may
+    /// Each call must read the current rows, because `src/engine/flow/window.rs` depends on it. Only a frozen store may
     /// continue its last query instead, which makes the first copy faster.
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch>;
 

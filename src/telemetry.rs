@@ -164,16 +164,16 @@ pub fn stream_refused(stream: &str) {
     tracing::debug!(stream, "a shard throttled a request; reading it less often for a while");
 }
 
-/// Reports that an item is left out because the destination cannot hold it. If `is_named` is true, also logs the item's
-/// name and the reason.
-pub fn unstorable(stream: &str, why: &'static str, (item, what): (&str, &str), is_named: bool) {
+/// Reports that an item is left out because the destination cannot hold it. If `should_log` is true, also logs the
+/// item's name and the reason.
+pub fn unstorable(stream: &str, why: &'static str, (item, what): (&str, &str), should_log: bool) {
     left_out(stream, why, 1);
-    if is_named {
+    if should_log {
         tracing::warn!(stream, item, "an item of the source is left out of the copy: {what}");
     }
 }
 
-/// Warns that a filter left out keys of an unknown class. Called once for each first component of such keys.
+/// Warns that a filter left out keys of an unknown class. Called once for each `family`, the keys' first component.
 pub fn unknown_family(stream: &str, family: &str) {
     tracing::warn!(
         stream,

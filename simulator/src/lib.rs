@@ -1,8 +1,8 @@
 //! A simulated DynamoDB with DynamoDB Streams, for tests of any program that uses them.
 //!
-//! It speaks the service's own protocol and keeps its published rules. Unlike other emulators, it has the streams of the
-//! real service: shards end and have children, iterators expire, records are trimmed. The README lists each rule with
-//! its source. Start it as a program, or inside a Rust test:
+//! It speaks the service's own protocol and keeps its published rules. Unlike other emulators, it has the streams of
+//! the real service: shards end and have children, iterators expire, records are trimmed. The README lists each rule
+//! with its source. Start it as a program, or inside a Rust test:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

@@ -11,7 +11,7 @@ use crate::convert::{Converter, Events, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Draft, Edit, Micros, Op, Row};
 
-/// The bodies of rows that the destination does not get.
+/// The one-byte bodies that say why a row is not written to the destination.
 const EXPIRED: u8 = b'x';
 const TOO_LARGE: u8 = b'l';
 const MALFORMED: u8 = b'm';
@@ -111,7 +111,7 @@ impl Converter for Conversion {
         })
     }
 
-    /// Retention ends every event.
+    /// Always true, because retention removes every event in the end.
     fn expires(&self, _: Row<'_>, _: bool) -> Result<bool> {
         Ok(true)
     }

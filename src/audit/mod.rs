@@ -7,7 +7,7 @@
 //! - [`source`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
 //!   announces uploaded recordings.
 //! - [`sink`] passes on only the destination's part of each key, and no deletes.
-//! - [`conversion`] decides what becomes of a row. Pure.
+//! - [`conversion`] converts a row, or leaves it out. Pure.
 //!
 //! Invariant: a comparison never removes an event that only the destination has. After a failover, the old store may
 //! hold the only copy of its last events.

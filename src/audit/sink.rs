@@ -1,4 +1,5 @@
-//! Wraps the destination of an audit pipeline, so that it keeps the events that only it has, and takes converted ones.
+//! Wraps the destination of an audit pipeline. The wrapper writes converted events, and protects the events that only
+//! the destination has.
 //!
 //! If you add a method to [`Sink`], [`Writer`] or [`Store`], forward it here.
 
@@ -11,8 +12,8 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// The name under which the destination's ranges show their tables. The engine looks for extra rows only in tables that
-/// the source has, and no source has this one. The engine still sees whether the destination holds data.
+/// The table name that all ranges of the destination report. No source has a table of this name, so the engine never
+/// removes extra rows from it. The engine still sees whether the destination holds data.
 const OWN_TABLE: &str = "its audit log";
 
 /// Returns a sink that takes converted rows, and writes them into `table`.
@@ -20,7 +21,8 @@ pub fn sink(inner: Arc<dyn Sink>, table: &Arc<Table>) -> Arc<dyn Sink> {
     Arc::new(EventSink { inner, table: Arc::clone(table) })
 }
 
-/// Returns the destination's store as the engine sees it. If rows are converted, `table` is the destination's table.
+/// Wraps the destination's store, so that the engine removes no extra rows. If rows are converted, `table` is the
+/// destination's table.
 pub fn store(inner: Arc<dyn Store>, table: Option<&Arc<Table>>) -> Arc<dyn Store> {
     Arc::new(EventStore { inner, table: table.cloned() })
 }
@@ -31,7 +33,8 @@ struct EventSink {
 }
 
 impl EventSink {
-    /// Returns the destination's table in place of the source's `tables`. These are empty while the source is away.
+    /// Returns the destination's table in place of the source's `tables`. Returns no table if `tables` is empty, as it
+    /// is while the source does not answer.
     fn own(&self, tables: &[Arc<Table>]) -> &[Arc<Table>] {
         if tables.is_empty() { &[] } else { std::slice::from_ref(&self.table) }
     }

@@ -15,7 +15,7 @@ use crate::store::{Range, Stamp, Store};
 /// A function that takes the session id of an uploaded recording. It must not block.
 pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Stands between the source of an audit pipeline and the engine.
+/// Wraps the source and the store of an audit pipeline, to announce uploads and convert events.
 pub struct Edge {
     events: Arc<dyn Events>,
     /// `None` if both sides have the same backend.
@@ -24,22 +24,22 @@ pub struct Edge {
 }
 
 impl Edge {
-    /// Creates the edge of a source whose rows `events` reads.
+    /// Creates the wrapper. `events` decodes the source's rows.
     pub fn new(events: Arc<dyn Events>, conversion: Option<Arc<Conversion>>) -> Arc<Self> {
         Arc::new(Self { events, conversion, listeners: Mutex::default() })
     }
 
-    /// Calls `announce` for each upload that the tail brings from now on.
+    /// Calls `announce` for each upload event that the tail reads from now on.
     pub fn announce_to(&self, announce: Announce) {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(announce);
     }
 
-    /// Returns the source as the engine sees it.
+    /// Wraps `inner`, so that its tail announces uploads and returns converted rows.
     pub fn source(self: &Arc<Self>, inner: Arc<dyn Source>) -> Arc<dyn Source> {
         Arc::new(EventSource { inner, edge: Arc::clone(self) })
     }
 
-    /// Returns the source's store as the engine sees it.
+    /// Wraps the source's store, so that it returns converted rows.
     pub fn store(self: &Arc<Self>, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         Arc::new(EventStore { inner, edge: Arc::clone(self) })
     }
@@ -160,7 +160,7 @@ impl Store for EventStore {
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async move {
             let mut ranges = self.inner.ranges(count).await?;
-            // Another backend has no use for the source's other tables.
+            // Only events can be converted, so skip the source's other tables.
             ranges.retain(|range| self.edge.conversion.is_none() || self.edge.is_events(&range.table));
             Ok(ranges)
         })

@@ -28,12 +28,11 @@ pub fn behind<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)) ->
 
 /// Part of the client's message if a profile needs a feature that is not built in. The client has no error type for
 /// that.
-const LEFT_OUT: &str = "cargo feature(s) enabled";
+const MISSING_FEATURE: &str = "cargo feature(s) enabled";
 
-/// Whether there are no credentials because the profile is for people who sign in, by IAM Identity Center or by `aws
-/// login`.
-fn signs_in(error: &CredentialsError) -> bool {
-    chain(error).skip(1).any(|error| error.to_string().contains(LEFT_OUT))
+/// Whether the profile needs an interactive sign-in: IAM Identity Center or `aws login`.
+fn needs_sign_in(error: &CredentialsError) -> bool {
+    chain(error).skip(1).any(|error| error.to_string().contains(MISSING_FEATURE))
 }
 
 /// Whether STS was asked for a role, and was unavailable or throttled the request.
@@ -42,16 +41,16 @@ fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsErro
     said.raw().status().is_server_error() || said.err().code().is_some_and(|code| THROTTLED.contains(&code))
 }
 
-/// Translates the error if no credentials can be loaded at the start. Only a person can fix that, unless the provider
-/// of the credentials does not answer. `why` tells this person what to check.
-pub fn of_credentials(attempt: &str, why: &str, error: &CredentialsError) -> Error {
+/// Translates a failure to load credentials at startup. The error is transient only if the credentials provider is
+/// unavailable. Otherwise `advice` tells the operator what to check.
+pub fn of_credentials(attempt: &str, advice: &str, error: &CredentialsError) -> Error {
     let silent = behind::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
     let busy = is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
     if silent || busy || matches!(error, CredentialsError::ProviderTimedOut(_)) {
         let told = Error::transient(format!("{attempt}: the credentials provider does not answer"));
         return because(told, behind::<ConnectorError>(error).map(|said| root_cause(said)));
     }
-    if signs_in(error) {
+    if needs_sign_in(error) {
         return Error::config(format!(
             "{attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless cannot do; set \
              `profile` to a new profile with `credential_process = aws configure export-credentials --profile NAME`, \
@@ -59,24 +58,24 @@ pub fn of_credentials(attempt: &str, why: &str, error: &CredentialsError) -> Err
         ));
     }
     let said = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
-    because(Error::refused(format!("{attempt}: {why}")), said)
+    because(Error::refused(format!("{attempt}: {advice}")), said)
 }
 
-/// Adds the cause `said` to the error `told`, if the cause is known.
-pub fn because(told: Error, said: Option<String>) -> Error {
-    match said {
-        Some(said) => told.because(said),
-        None => told,
+/// Adds `cause` to `error`, if the cause is known.
+pub fn because(error: Error, cause: Option<String>) -> Error {
+    match cause {
+        Some(cause) => error.because(cause),
+        None => error,
     }
 }
 
-/// Returns what STS said when it refused a role; `None` for any other error.
+/// Returns the answer of STS if it refused to assume a role; `None` for any other error.
 fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
     let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return None };
     Some(answered(said.err(), said.raw()))
 }
 
-/// Returns the part of an answer that may be shown: the call and the code, or who lacks which permission.
+/// Describes an error response without revealing data: the call and the error code, or who lacks which permission.
 pub fn answered<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
     let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let code = error.code().filter(is_word);

@@ -29,12 +29,12 @@ use crate::error::{Error, Result};
 use crate::model::is_loopback;
 
 /// LIMIT: how long a provider may take to give credentials.
-const PATIENCE: Duration = Duration::from_secs(20);
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the configuration says about the AWS account of one side.
 #[derive(Clone, Default)]
 pub struct Account {
-    /// What the side uses there, for messages, such as `table cluster`.
+    /// The resource's name in messages, such as `table cluster`.
     pub resource: String,
     /// The region. `None`: that of the environment, the profile or the machine.
     pub region: Option<String>,
@@ -48,8 +48,8 @@ pub struct Account {
     pub insecure: bool,
 }
 
-/// Finds the region and the credentials, and loads the credentials once. So driftless does not mistake missing
-/// credentials for an outage later.
+/// Finds the region and the credentials, and loads the credentials once. Otherwise missing credentials would later look
+/// like an outage.
 ///
 /// # Errors
 /// Config without a region. Refused without credentials. Transient if their provider does not answer.
@@ -79,7 +79,7 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
     }
     let by = |found: SdkConfig, provider| found.into_builder().credentials_provider(provider).build();
     if account.keys.is_none() {
-        let fresh = Fresh { profile: account.profile.clone(), region: found.region().cloned() };
+        let fresh = ReloadingProvider { profile: account.profile.clone(), region: found.region().cloned() };
         found = by(found, SharedCredentialsProvider::new(fresh));
     }
     if let Some(role) = &account.role_arn {
@@ -87,7 +87,7 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
         let role = AssumeRoleProvider::builder(role).session_name("driftless").configure(&found).build().await;
         found = by(found, SharedCredentialsProvider::new(role));
     }
-    prove(&found, account).await?;
+    check_credentials(&found, account).await?;
     Ok(found)
 }
 
@@ -95,12 +95,12 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
 /// client's own providers read a file only once. So they would use old session credentials until those expire, even if
 /// the file has new ones in time.
 #[derive(Debug)]
-struct Fresh {
+struct ReloadingProvider {
     profile: Option<String>,
     region: Option<Region>,
 }
 
-impl ProvideCredentials for Fresh {
+impl ProvideCredentials for ReloadingProvider {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -129,11 +129,11 @@ async fn region(account: &Account) -> Result<Option<Region>> {
         return Ok(account.region.clone().map(Region::new));
     };
     let own = ProfileFileRegionProvider::builder().profile_name(profile).build().region().await;
-    let around = EnvironmentVariableRegionProvider::new().region().await;
-    match (&own, &around) {
+    let from_env = EnvironmentVariableRegionProvider::new().region().await;
+    match (&own, &from_env) {
         // Do not guess: a copy in the wrong region goes unnoticed until it is needed.
-        (Some(own), Some(around)) if own != around => Err(Error::config(format!(
-            "reach {}: profile {profile} names region {own}, but the environment names {around}; set `region`",
+        (Some(own), Some(from_env)) if own != from_env => Err(Error::config(format!(
+            "reach {}: profile {profile} names region {own}, but the environment names {from_env}; set `region`",
             account.resource
         ))),
         _ => Ok(own),
@@ -141,7 +141,7 @@ async fn region(account: &Account) -> Result<Option<Region>> {
 }
 
 /// Loads the credentials once, and fails if there are none.
-async fn prove(found: &SdkConfig, account: &Account) -> Result<()> {
+async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
     let attempt = format!("find credentials for {}", account.resource);
     let why = match (&account.role_arn, &account.profile) {
         (Some(role), _) => {
@@ -155,15 +155,17 @@ async fn prove(found: &SdkConfig, account: &Account) -> Result<()> {
         }
     };
     let provider = found.credentials_provider().ok_or_else(|| Error::config(format!("{attempt}: {why}")))?;
-    match timeout(PATIENCE, provider.provide_credentials()).await {
+    match timeout(CREDENTIALS_TIMEOUT, provider.provide_credentials()).await {
         Ok(given) => given.map(drop).map_err(|error| of_credentials(&attempt, &why, &error)),
         // A `credential_process` may wait for a person's input.
-        Err(_) => Err(Error::transient(format!("{attempt}: no answer within {} seconds", PATIENCE.as_secs()))),
+        Err(_) => {
+            Err(Error::transient(format!("{attempt}: no answer within {} seconds", CREDENTIALS_TIMEOUT.as_secs())))
+        }
     }
 }
 
-/// Returns the address for requests to `service`; `None` for the region's own address. `named` is the address from the
-/// configuration, which was checked when it was read. If it is `None`, the environment or the profile may name one.
+/// Returns the address for requests to `service`; `None` for the region's own address. `named` is the configured
+/// address, which is already validated. If it is `None`, the environment or the profile may set an address.
 ///
 /// # Errors
 /// Config, if that address would send secrets unencrypted to another machine.
@@ -175,7 +177,7 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
     let key = key.map_err(|_| Error::bug("look for an endpoint: the key for the lookup is incomplete"))?;
     let own = found.service_config().and_then(|places| places.load_config(key));
     let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
-    if !account.insecure && is_clear(&url) {
+    if !account.insecure && is_cleartext(&url) {
         return Err(Error::config(format!(
             "reach {}: for {service}, AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile names \
              another machine with `http://`, which sends secrets unencrypted; use `https://`, or set `insecure: true`",
@@ -186,7 +188,7 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
 }
 
 /// Whether requests to `url` would send secrets unencrypted to another machine.
-fn is_clear(url: &str) -> bool {
+fn is_cleartext(url: &str) -> bool {
     parts(url).is_some_and(|(scheme, address)| scheme.eq_ignore_ascii_case("http") && !is_loopback(address))
 }
 
@@ -232,7 +234,7 @@ mod tests {
             assert!(output.status.success() && said.contains("1 passed"), "{said}");
             return;
         };
-        let fresh = Fresh { profile: Some("p".into()), region: None };
+        let fresh = ReloadingProvider { profile: Some("p".into()), region: None };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         for id in ["first", "second"] {
             write(path.as_ref(), id);
@@ -251,7 +253,7 @@ mod tests {
             ("http://[::1]:8000", false),
             ("https://example.com", false),
         ] {
-            assert_eq!(is_clear(url), clear, "{url}");
+            assert_eq!(is_cleartext(url), clear, "{url}");
         }
     }
 }

@@ -47,7 +47,7 @@ pub(crate) const ALL: &[Registration] = &[
 ];
 
 /// Whether this build has every backend.
-pub(crate) const IS_WHOLE: bool =
+pub(crate) const HAS_ALL_BACKENDS: bool =
     cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb", feature = "kafka"));
 
 /// Creates a converter for `layout: raw`. The argument is the size of the largest item that the destination takes.
@@ -56,7 +56,7 @@ pub(crate) type RawConverter = fn(&Largest) -> Arc<dyn Converter>;
 /// Creates the codec for `layout: audit`.
 pub(crate) type EventCodec = fn() -> Result<Arc<dyn Events>>;
 
-/// How other code reaches a backend.
+/// A backend's entry in [`ALL`]: its name, and the functions that create its settings and codecs.
 pub(crate) struct Registration {
     /// The backend's name, which is also its `type` in the configuration.
     pub backend: Backend,

@@ -13,7 +13,7 @@ Examples:
   driftless check  -c clone.yaml            find what would go wrong, without changing anything
   driftless clone  -c clone.yaml            make one complete copy, then exit
   driftless run    -c clone.yaml            copy, then follow every change until stopped
-  driftless status -c clone.yaml --watch    show how far the copy is
+  driftless status -c clone.yaml --watch    show the state and the lag of the copy
   driftless verify -c clone.yaml --repair   compare both sides, and correct the copy
   driftless promote -c clone.yaml           make the copy the live store of its cluster
   driftless restore -c back.yaml --at 2026-04-01T12:10:30Z   write the state at that time into an empty destination
@@ -71,7 +71,7 @@ pub struct Cli {
     pub output: Output,
 }
 
-/// Options of every command for results and logs.
+/// Options that every command has: the format of results and logs.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Output {
     /// Write results to stdout as JSON, one object per line; logs stay on stderr
@@ -95,7 +95,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Which configuration, and which part of it.
+/// The configuration file, and the pipelines to use from it.
 #[derive(Clone, Debug, Args)]
 pub struct Target {
     /// Configuration file; Teleport's clone.yaml works unchanged
@@ -149,12 +149,12 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     Restore(Restore),
     /// Compare both sides, also while they change; exit code 4 if they differ
     #[command(after_help = "\
-While `run` follows the source, changes that are still on their way do not count as differences, and --repair asks \
+While `run` follows the source, changes that are still in flight do not count as differences, and --repair asks \
 that process to correct the copy. Otherwise `verify` compares both sides as they are.")]
     Verify(Verify),
-    /// Show how far each pipeline is
+    /// Show the state and the lag of each pipeline
     Status(Status),
-    /// Make the copy the live store of its cluster, when the first region is lost or you leave it
+    /// Fail over: make the copy the live store of its cluster, after an outage or for a planned move
     #[command(after_help = "\
 Refuses a copy on which no auth server can start. If the source answers, first copies the last changes and compares \
 both sides. If the source does not answer, says how many seconds of changes may be missing, and asks you to confirm. \
@@ -169,25 +169,25 @@ server listens only on 127.0.0.1, and cannot act on other systems, because it ge
 cluster name, authorities and users with those of the copy, and removes everything. Only reads the destination, so you \
 need not stop `run`. Exit code 1 if the rehearsal fails.")]
     Drill(Drill),
-    /// Exit with 0 only if an auth server may start on the destination; for an init container
+    /// Exit with 0 only if the copy was promoted, so an auth server may start; use it in an init container
     Gate(Gate),
     /// Print the configuration that copies a promoted store back into the old one
     #[command(after_help = "\
 Use it after `promote`. Swaps `src` and `dst`. With the result, `run` makes the old store an exact copy. Before it \
 replaces or removes items there, it saves them in `replaced.jsonl`, without credentials.")]
     Reverse(Target),
-    /// Give up a pipeline: remove its records, replication slot and journal; the copied data stays
+    /// Give up a pipeline: remove its checkpoints, replication slot and journal; the copied data stays
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
 Stop the pipeline first. If several pipelines share a journal, name each of them with -p.")]
     Forget(Target),
-    /// Find what would go wrong, and the statement that fixes it
+    /// Check the configuration and both sides, and print how to fix each problem
     #[command(after_help = "Changes nothing anywhere. Exit code 1 if it finds an error, 0 otherwise.")]
-    Check(Look),
+    Check(Check),
     /// Remove the replication slot and publication of a pipeline from its PostgreSQL source
     #[command(after_help = "\
-For a pipeline that you give up: the server stops keeping WAL for it. A later `run` of the same pipeline finds a gap \
+Use it when you give up a pipeline, so that the server stops keeping WAL. A later `run` of the pipeline finds a gap \
 and resyncs the copy. Refused while the slot is in use. Pipelines with the same source share one slot: name each of \
 them with -p. If `manage` does not let driftless remove the slot, this command prints the statement for you, and ends \
 with exit code 1.")]
@@ -196,12 +196,12 @@ with exit code 1.")]
     #[command(
         subcommand,
         after_help = "\
-Works beside a running `run`, and changes nothing. Shows a journal only once if several pipelines share it."
+Changes nothing, so you need not stop `run`. Shows a journal only once if several pipelines share it."
     )]
     Journal(Journal),
-    /// Show a live replica at work: a writer, a kill -9, a resume and a verify, without any server
+    /// Run a local demo: replicate during writes, kill -9, resume and verify; needs no server
     Demo(Demo),
-    /// Print the script with which your shell completes commands and options
+    /// Print the completion script for your shell
     #[command(after_help = "\
 Bash: driftless completions bash > /etc/bash_completion.d/driftless\n\
 Zsh:  driftless completions zsh > /usr/share/zsh/vendor-completions/_driftless\n\
@@ -240,7 +240,7 @@ pub struct Init {
     /// Destination of the recordings, as in Teleport's `audit_sessions_uri`
     #[arg(long, value_name = "URI", group = "destination")]
     pub to_recordings: Option<String>,
-    /// Let `run` turn on the stream of a DynamoDB audit table, and do not ask
+    /// Allow `run` to turn on the stream of a DynamoDB audit table, without asking
     #[arg(long)]
     pub enable_streams: bool,
     /// Write a new file that only you can read; without it, print the configuration
@@ -328,10 +328,10 @@ pub struct Verify {
     /// Also compare all bytes of objects, such as recordings; reads both sides completely
     #[arg(long)]
     pub contents: bool,
-    /// Name at most this many differing keys
+    /// Print at most this many differing keys
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub show: usize,
-    /// Take the pipeline over from its current owner for the repair
+    /// For the repair, take the pipeline over from the process that owns it
     #[arg(long, requires = "repair")]
     pub takeover: bool,
     /// Replace the copy even if it came from another source, the source is empty now, or others have changed the copy
@@ -351,10 +351,10 @@ pub struct Promote {
     /// Only say what would happen, and what would be lost
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask whether the source is lost for good
+    /// Confirm that the source is lost for good, without being asked
     #[arg(long)]
     pub source_lost: bool,
-    /// Do not ask whether the auth servers of the source are stopped
+    /// Confirm that the auth servers of the source are stopped, without being asked
     #[arg(long)]
     pub servers_stopped: bool,
 }
@@ -397,7 +397,7 @@ pub struct Status {
 
 /// Options of `check`.
 #[derive(Clone, Debug, Args)]
-pub struct Look {
+pub struct Check {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,

@@ -1,8 +1,8 @@
 //! Exit codes, and the one line that says why the process failed.
 //!
-//! The line shows no more than an [`Error`]'s own message. A panic means that an invariant of driftless is broken, and
-//! ends the process. Its line names the place in the code. It contains the panic's message only if that message is a
-//! constant of the program, because a formatted message could hold data.
+//! For an [`Error`], the line shows only its message. A panic means that an invariant of driftless is broken, and ends
+//! the process. The line for a panic names the source location. It contains the panic's message only if that message is
+//! a constant of the program, because a formatted message could hold data.
 
 use std::io::Write as _;
 use std::panic::PanicHookInfo;

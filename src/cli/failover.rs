@@ -29,54 +29,56 @@ use crate::config::{self, Config};
 use crate::error::{Error, Result};
 use crate::model::Layout;
 
-/// Pause before `gate --wait` looks again.
-const LOOK: Duration = Duration::from_secs(2);
+/// Pause between two checks of `gate --wait`.
+const GATE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) async fn promote(mut config: Config, options: &Promote, printer: Printer) -> Result<Exit> {
     if !options.dry_run {
-        as_user_of(&config)?;
+        switch_to_pipeline_user(&config)?;
     }
-    refuse_others(&config, &options.target).await?;
-    let mut looked = Vec::new();
+    refuse_conflicts(&config, &options.target).await?;
+    let mut receipts = Vec::new();
     for pipeline in &config.pipelines {
-        looked.push(promote::look(&config, pipeline).await?);
+        receipts.push(promote::look(&config, pipeline).await?);
     }
     let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
     let objects = objects.collect::<Result<Vec<_>>>()?;
     config.object_pipelines.clear();
     if options.dry_run {
-        looked.iter().try_for_each(|receipt| printer.event("receipt", receipt, &foreseen(receipt)))?;
+        receipts.iter().try_for_each(|receipt| printer.event("receipt", receipt, &dry_run_text(receipt)))?;
         promote_objects(&objects, true, printer).await?;
-        let may = looked.iter().all(|receipt| receipt.refusals.is_empty());
+        let may = receipts.iter().all(|receipt| receipt.refusals.is_empty());
         return Ok(if may { Exit::Done } else { Exit::Failed });
     }
-    let confirmed = confirm(&looked, options)?;
-    let mut told = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
-    promote::promote(config, looked, confirmed, &mut told).await?;
+    let confirmed = confirm(&receipts, options)?;
+    let mut print_receipt = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
+    promote::promote(config, receipts, confirmed, &mut print_receipt).await?;
     promote_objects(&objects, false, printer).await.map(|()| Exit::Done)
 }
 
-/// Asks the operator what the options have not confirmed: once for all lost sources, and once for all auth servers.
-fn confirm(looked: &[Receipt], options: &Promote) -> Result<Confirmed> {
-    let open = || looked.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
-    let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(foreseen).collect();
+/// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Skips a question that
+/// does not apply, or that an option answers.
+fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
+    let open = || receipts.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
+    let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(dry_run_text).collect();
     let question = format!(
         "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will never \
          be merged."
     );
-    let source_lost = lost.is_empty() || options.source_lost || asked("--source-lost", &question)?;
+    let source_lost = lost.is_empty() || options.source_lost || ask_yes_no("--source-lost", &question)?;
     let used = || open().filter(|receipt| !receipt.servers.is_empty());
     let servers: Vec<String> = used().flat_map(|receipt| receipt.servers.clone()).collect();
     let question = format!(
         "{}\nThese auth servers may still write to the source: {}.\nHave you stopped them for good?",
-        used().map(foreseen).collect::<String>(),
+        used().map(dry_run_text).collect::<String>(),
         servers.join("; ")
     );
-    let servers_stopped = servers.is_empty() || options.servers_stopped || asked("--servers-stopped", &question)?;
+    let servers_stopped = servers.is_empty() || options.servers_stopped || ask_yes_no("--servers-stopped", &question)?;
     Ok(Confirmed { source_lost, servers_stopped })
 }
 
-/// Copies the last objects, and prints their receipts. Comes last, because auth servers may start without them.
+/// Copies the last objects, and prints their receipts. This step is last, because auth servers can start without
+/// objects.
 async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer) -> Result<()> {
     for receipt in join_all(routes.iter().map(|route| Box::pin(once::promote(route, dry_run)))).await {
         let Receipt { pipeline, last_change, objects, .. } = &receipt;
@@ -86,7 +88,7 @@ async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer
             }
             (Some(count), _) => format!("has {} objects of the source", number(count)),
             (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
-            (None, None) => "may lack any object: no driftless process of this machine has completed it".to_owned(),
+            (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
         };
         let source = receipt.source_error.iter().map(|error| format!("  source          does not answer: {error}\n"));
         let warnings = receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}\n"));
@@ -96,9 +98,9 @@ async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer
     Ok(())
 }
 
-/// If root has called the command, starts it again as the user who runs the pipelines. That user could not open files
-/// that root creates in `state_dir`.
-fn as_user_of(config: &Config) -> Result<()> {
+/// If the command runs as root, restarts it as the user who runs the pipelines. Otherwise root would create files in
+/// `state_dir` that this user cannot open.
+fn switch_to_pipeline_user(config: &Config) -> Result<()> {
     let folders = config.names().into_iter().map(|name| config.state_dir.join(name));
     let owner = folders.filter_map(|folder| folder.metadata().ok()).find(|folder| folder.uid() != 0);
     let Some(owner) = owner.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
@@ -110,8 +112,8 @@ fn as_user_of(config: &Config) -> Result<()> {
 
 /// Fails if a promotion of the chosen pipelines would harm another pipeline of the file, or leave one cluster with two
 /// live stores.
-async fn refuse_others(config: &Config, target: &Target) -> Result<()> {
-    promote::refuse_twins(config)?;
+async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
+    promote::refuse_two_copies_of_a_cluster(config)?;
     let place = |route: &Route| (route.sink.describe().to_owned(), route.sink.promotion_stream());
     let all = config::load(&target.config)?;
     for other in all.pipelines.iter().filter(|other| !config.pipelines.iter().any(|one| one.name == other.name)) {
@@ -131,9 +133,9 @@ async fn refuse_others(config: &Config, target: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Asks a person at a terminal. Returns false if there is no terminal, or if the answer is not yes. `option` is the
-/// option that gives the same answer.
-pub(super) fn asked(option: &str, question: &str) -> Result<bool> {
+/// Asks `question` at the terminal. Returns false if there is no terminal, or if the answer is not yes. `option` is the
+/// command-line flag that replaces the answer; an error suggests it.
+pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
     let (input, mut output) = (std::io::stdin(), std::io::stderr());
     if !input.is_terminal() {
         return Ok(false);
@@ -148,11 +150,11 @@ pub(super) fn asked(option: &str, question: &str) -> Result<bool> {
 
 #[cfg(feature = "sqlite")]
 pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) -> Result<Exit> {
-    as_user_of(config)?;
+    switch_to_pipeline_user(config)?;
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
     let program = Program { teleport: &options.teleport, license: options.license.as_deref() };
     let mut exit = Exit::Done;
-    // An auth server starts without its old audit events.
+    // Skip audit pipelines, unless there is no other: an auth server needs no old audit events to start.
     for pipeline in config.pipelines.iter().filter(|one| !one.is_audit || config.pipelines.len() == 1) {
         let rehearsal = tokio::select! {
             done = Box::pin(drill::drill(config, pipeline, program, stopped.clone())) => done?,
@@ -161,14 +163,14 @@ pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) ->
         if !rehearsal.passed {
             exit = Exit::Failed;
         }
-        printer.event("drill", &rehearsal, &rehearsed(&rehearsal))?;
+        printer.event("drill", &rehearsal, &drill_text(&rehearsal))?;
     }
     Ok(exit)
 }
 
-/// Returns the result of a rehearsal, for people.
+/// Formats the result of a drill.
 #[cfg(feature = "sqlite")]
-fn rehearsed(rehearsal: &Rehearsal) -> String {
+fn drill_text(rehearsal: &Rehearsal) -> String {
     let Rehearsal { pipeline, passed, problems, warnings, contents, start_seconds, seconds } = rehearsal;
     let mut lines = vec![match passed {
         true => format!("{pipeline}: PASSED in {seconds:.0} s. An auth server ran your cluster on a scratch copy."),
@@ -176,14 +178,14 @@ fn rehearsed(rehearsal: &Rehearsal) -> String {
     }];
     lines.extend(problems.iter().map(|problem| format!("  PROBLEM         {problem}")));
     lines.extend((*start_seconds > 0.0).then(|| format!("  auth server     ready after {start_seconds:.0} s")));
-    lines.extend(held(contents));
+    lines.extend(contents_lines(contents));
     lines.extend(warnings.iter().map(|warning| format!("  WARNING         {warning}")));
     lines.push("The drill has removed everything that it created.".to_owned());
     lines.join("\n") + "\n"
 }
 
 pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> Result<Exit> {
-    let mut told = false;
+    let mut has_logged = false;
     loop {
         let mut closed = None;
         for pipeline in &config.pipelines {
@@ -193,7 +195,7 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             };
             match promoted {
                 Ok(true) => {}
-                Err(error) if !options.wait || !error.fault().passes() => return Err(error),
+                Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
                 Ok(false) | Err(_) => closed = Some(&pipeline.name),
             }
         }
@@ -206,16 +208,16 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             printer.event("gate", &serde_json::json!({ "open": false, "pipeline": name }), &what)?;
             return Ok(Exit::Failed);
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut has_logged, true) {
             tracing::info!("waiting until `driftless promote` has made {name} the live store");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(GATE_POLL_INTERVAL).await;
     }
 }
 
 pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) -> Result<Exit> {
     for pipeline in &config.pipelines {
-        // Until the promotion, the cluster lives in the source. A copy back would overwrite it.
+        // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
         if promote::mark::read(&Route::open(config, pipeline)?).await?.is_none() {
             return Err(Error::config(format!(
                 "reverse {}: the destination is still a copy; make it the live store first, with `driftless promote`",
@@ -228,12 +230,12 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
     printer.text(&text).map(|()| Exit::Done)
 }
 
-/// If stdout is a file, gives it the owner and the mode of `original`. The way back holds the same passwords.
+/// If stdout is a file, gives it the owner and the mode of `original`. The output has the same passwords.
 fn protect_like(original: &Path) {
     let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };
     if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {
-        // Only root may give a file away. Otherwise no group gets the file, because it may be another one.
+        // Only root may change a file's owner. If that fails, the group may differ too, so give it no access.
         let is_given = fchown(&output, Some(original.uid()), Some(original.gid())).is_ok();
         drop(output.set_permissions(Permissions::from_mode(original.mode() & if is_given { 0o666 } else { 0o606 })));
     }
@@ -246,8 +248,8 @@ pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Returns what a promotion would do, for people.
-fn foreseen(receipt: &Receipt) -> String {
+/// Formats what a promotion would do.
+fn dry_run_text(receipt: &Receipt) -> String {
     let Receipt { pipeline, refusals, promoted, .. } = receipt;
     let verdict = match refusals.first() {
         _ if *promoted => "is the live store already".to_owned(),
@@ -268,18 +270,18 @@ fn facts(receipt: &Receipt) -> String {
         (_, Some(seconds), Some(until)) => {
             format!("changes of the last {seconds:.0} s may be missing; the copy is complete up to {until}")
         }
-        _ => "unknown: no driftless process of this machine has followed the source".to_owned(),
+        _ => "unknown: no driftless process on this machine has followed the source".to_owned(),
     };
     let mut lines = vec![format!("  source          {source}"), format!("  data at risk    {risk}")];
-    lines.extend(held(&receipt.contents));
+    lines.extend(contents_lines(&receipt.contents));
     let servers = if receipt.promoted { "must be stopped" } else { "still running? " };
     lines.extend(receipt.servers.iter().map(|server| format!("  {servers} {server}")));
     lines.extend(receipt.warnings.iter().map(|warning| format!("  WARNING         {warning}")));
     lines.join("\n") + "\n"
 }
 
-/// Returns what a store holds, for people. Empty for raw tables and keys.
-fn held(contents: &Contents) -> Vec<String> {
+/// Formats the cluster name, item counts and authorities of a store. Returns no lines for raw tables and keys.
+fn contents_lines(contents: &Contents) -> Vec<String> {
     if *contents == Contents::default() {
         return Vec::new();
     }
@@ -296,7 +298,7 @@ fn held(contents: &Contents) -> Vec<String> {
     lines
 }
 
-/// Returns the receipt of a promotion and the next steps, for people.
+/// Formats the receipt of a promotion and the next steps.
 fn text(receipt: &Receipt) -> String {
     let Receipt { pipeline, seconds, contents, promoted_at, .. } = receipt;
     let what = match promoted_at {

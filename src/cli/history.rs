@@ -1,5 +1,5 @@
-//! What a pipeline did in the last hours, for the page of the status server: samples for its charts, and events. It is
-//! only in memory, so it begins anew with each process.
+//! What a pipeline did in the last hours, for the page of the status server: samples for its charts, and events. The
+//! history is kept only in memory, so a restart clears it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,16 +19,16 @@ const EVENTS: usize = 20;
 /// What a pipeline did within half a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// The most seconds of changes that the copy lacked; NaN if that is unknown.
+    /// The maximum of [`risk`] in this period, in seconds; NaN if unknown.
     pub risk: f64,
     /// Changes written to the copy per second.
     pub rate: f64,
 }
 
-/// Something that an operator may want to know later.
+/// An entry in the page's list of events, such as a takeover or a resync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When it was noticed.
+    /// When this process noticed the event.
     pub at: Micros,
     /// What happened, in one sentence.
     pub what: String,
@@ -40,25 +40,25 @@ pub struct History {
     samples: VecDeque<Sample>,
     events: VecDeque<Event>,
     last: Status,
-    /// When the pipeline came into its present state, and how many ranges of a copy were finished then.
+    /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
     since: (Micros, usize),
     /// The sample that is being collected: when it began, the number of changes written before it, and the greatest
     /// risk.
-    open: (Micros, u64, f64),
+    open_sample: (Micros, u64, f64),
 }
 
-/// Returns how many seconds of changes would be lost with the source now; `None` if the copy is not complete, or if that
-/// is not known yet.
+/// Returns how many seconds of changes would be lost if the source failed now. Returns `None` if the copy is
+/// incomplete, or if its age is not known yet.
 pub fn risk(status: &Status, now: Micros) -> Option<f64> {
     let complete = status.complete.filter(|_| has_been_consistent(status));
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
 impl History {
-    /// Adds the present status. Call it about once a second.
+    /// Records the current status. Call it about once a second.
     pub fn note(&mut self, status: Status, now: Micros) {
         if self.since.0 == 0 {
-            self.open = (now, status.changes, f64::NAN);
+            self.open_sample = (now, status.changes, f64::NAN);
         }
         for what in events(&self.last, &status) {
             self.events.push_front(Event { at: now, what });
@@ -67,10 +67,10 @@ impl History {
         if self.since.0 == 0 || self.last.state != status.state {
             self.since = (now, status.walk.ranges_done);
         }
-        let (begun, changes, most) = &mut self.open;
+        let (begun, changes, most) = &mut self.open_sample;
         *most = most.max(risk(&status, now).unwrap_or(f64::NAN));
         if matches!(status.state, State::Snapshot | State::Gap) {
-            // The rows of a copy are no changes, and would hide them in the chart.
+            // Do not count the rows of a first copy or a resync: they would dwarf the changes in the chart.
             *changes = status.changes;
         }
         // The clock may be set back.
@@ -81,7 +81,7 @@ impl History {
             if self.samples.len() > SAMPLES {
                 self.samples.pop_front();
             }
-            self.open = (now, status.changes, f64::NAN);
+            self.open_sample = (now, status.changes, f64::NAN);
         }
         self.last = status;
     }
@@ -96,7 +96,7 @@ impl History {
         self.events.iter()
     }
 
-    /// Returns the seconds until the first copy is complete, if it goes on as fast as until now.
+    /// Estimates the seconds until the first copy is complete, from its average speed so far.
     pub fn seconds_left(&self, now: Micros) -> Option<f64> {
         let (walk, (since, begun)) = (&self.last.walk, self.since);
         let done = walk.ranges_done.saturating_sub(begun);
@@ -106,7 +106,7 @@ impl History {
     }
 }
 
-/// Returns what happened between two looks at a pipeline, in one sentence each.
+/// Returns one sentence for each event between two statuses of a pipeline.
 fn events(before: &Status, now: &Status) -> Vec<String> {
     let mut all = Vec::new();
     let mut tell = |happened: bool, what: String| all.extend(happened.then_some(what));

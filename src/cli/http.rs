@@ -3,7 +3,7 @@
 //! `/livez` answers 200 while the process works. `/readyz` answers 200 while every replica can be relied on: each
 //! pipeline is consistent, has no gap and is within its `lag_budget`. Otherwise it answers 503, with one line for each
 //! pipeline that is not ready. Requests change nothing, and answers hold no secrets. Even so, the server listens on the
-//! loopback address unless told otherwise.
+//! loopback address by default.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -31,17 +31,17 @@ use crate::error::{Error, Fault, Result};
 use crate::listen;
 use crate::telemetry;
 
-/// LIMIT: connections at a time: more than scrapers and probes need. Clients cannot open more.
+/// LIMIT: open connections. Scrapers and probes need fewer.
 const MAX_CONNECTIONS: usize = 64;
 /// LIMIT: how long a client may take to send a request, and how long it may stay silent between two requests.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Pause between two entries of the histories.
-const LOOK: Duration = Duration::from_secs(1);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the server records each pipeline's status in its history.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 /// LIMIT: size of the head of a request in bytes. Browsers and scrapers send less than 4 KiB.
 const MAX_HEAD: usize = 16 << 10;
 
 /// The data that the server shows.
-pub struct Board {
+pub struct Dashboard {
     /// Each pipeline with its `lag_budget`.
     pub pipelines: Vec<(Shared, Duration)>,
     /// The names of both sides of each pipeline.
@@ -52,8 +52,8 @@ pub struct Board {
     histories: Mutex<Vec<History>>,
 }
 
-impl Board {
-    /// Creates a board for pipelines that have not run yet.
+impl Dashboard {
+    /// Creates the dashboard, with an empty history for each pipeline.
     pub fn new(pipelines: Vec<(Shared, Duration)>, sides: Vec<[String; 2]>, metrics: PrometheusHandle) -> Self {
         let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
         Self { pipelines, sides, metrics, histories }
@@ -84,14 +84,14 @@ impl Board {
         page(&shown.collect::<Vec<_>>(), RealClock::default().wall())
     }
 
-    /// Adds the present status to the histories, once a second. Never returns.
-    async fn remember(&self) {
+    /// Records each pipeline's status in its history, once a second. Never returns.
+    async fn record_history(&self) {
         loop {
             let now = RealClock::default().wall();
             for ((shared, _), history) in self.pipelines.iter().zip(self.histories().iter_mut()) {
                 history.note(shared.get(), now);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(HISTORY_INTERVAL).await;
         }
     }
 
@@ -154,30 +154,30 @@ impl Server {
         Ok(server)
     }
 
-    /// Returns the address on which the server listens. It differs from the requested one if that had port 0.
+    /// Returns the address on which the server listens. If port 0 was requested, it has the actual port.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listener.local_addr().ok()
     }
 
-    /// Answers requests until told to stop, and then closes all open connections.
-    pub async fn serve(self, board: Arc<Board>, stop: watch::Receiver<bool>) {
-        let with = |stream| converse(stream, Arc::clone(&board));
+    /// Answers requests until `stop` becomes true, and then closes all open connections.
+    pub async fn serve(self, dashboard: Arc<Dashboard>, stop: watch::Receiver<bool>) {
+        let with = |stream| handle_connection(stream, Arc::clone(&dashboard));
         let serving = listen::serve(&self.listener, "the status server", MAX_CONNECTIONS, stop, with);
         tokio::select! {
             () = serving => {}
-            () = board.remember() => {}
+            () = dashboard.record_history() => {}
         }
     }
 }
 
-async fn converse(stream: TcpStream, board: Arc<Board>) {
+async fn handle_connection(stream: TcpStream, dashboard: Arc<Dashboard>) {
     let service = service_fn(|request: Request<Incoming>| {
-        let answer = answer(&board, request.method(), request.uri().path());
+        let answer = answer(&dashboard, request.method(), request.uri().path());
         async move { Ok::<_, Infallible>(answer) }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(PATIENCE)
+        .header_read_timeout(CLIENT_TIMEOUT)
         .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service)
         .await;
@@ -186,7 +186,7 @@ async fn converse(stream: TcpStream, board: Arc<Board>) {
     }
 }
 
-fn answer(board: &Board, method: &Method, path: &str) -> Response<Full<Bytes>> {
+fn answer(dashboard: &Dashboard, method: &Method, path: &str) -> Response<Full<Bytes>> {
     const TEXT: &str = "text/plain; charset=utf-8";
     if !matches!(*method, Method::GET | Method::HEAD) {
         let mut response = content(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET and HEAD are allowed\n".into());
@@ -195,16 +195,16 @@ fn answer(board: &Board, method: &Method, path: &str) -> Response<Full<Bytes>> {
     }
     match path {
         "/livez" => content(StatusCode::OK, TEXT, "ok\n".into()),
-        "/readyz" => match board.unready() {
+        "/readyz" => match dashboard.unready() {
             lines if lines.is_empty() => content(StatusCode::OK, TEXT, "ok\n".into()),
             lines => content(StatusCode::SERVICE_UNAVAILABLE, TEXT, lines.join("\n") + "\n"),
         },
-        "/metrics" => content(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", board.metrics()),
+        "/metrics" => content(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", dashboard.metrics()),
         "/status.json" => {
-            let json = serde_json::to_string(&board.views()).expect("a view is plain data with text keys");
+            let json = serde_json::to_string(&dashboard.views()).expect("a view is plain data with text keys");
             content(StatusCode::OK, "application/json", json + "\n")
         }
-        "/" => content(StatusCode::OK, "text/html; charset=utf-8", board.page()),
+        "/" => content(StatusCode::OK, "text/html; charset=utf-8", dashboard.page()),
         _ => content(StatusCode::NOT_FOUND, TEXT, "not found; try /metrics, /livez, /readyz or /status.json\n".into()),
     }
 }
@@ -224,7 +224,7 @@ mod tests {
     use crate::engine::status::State;
     use std::io::{Read as _, Write as _};
 
-    fn board(state: State, consistent: bool) -> Arc<Board> {
+    fn dashboard(state: State, consistent: bool) -> Arc<Dashboard> {
         let shared = Shared::new("cluster-state");
         shared.update(|status| {
             status.state = state;
@@ -234,7 +234,7 @@ mod tests {
         });
         let metrics = telemetry::start_metrics().unwrap();
         let sides = vec![["sqlite /a".to_owned(), "sqlite /b".to_owned()]];
-        Arc::new(Board::new(vec![(shared, Duration::from_secs(5))], sides, metrics))
+        Arc::new(Dashboard::new(vec![(shared, Duration::from_secs(5))], sides, metrics))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {
@@ -245,11 +245,11 @@ mod tests {
         answer
     }
 
-    async fn ask(board: Arc<Board>, requests: &'static [&'static str]) -> Vec<String> {
+    async fn ask(dashboard: Arc<Dashboard>, requests: &'static [&'static str]) -> Vec<String> {
         let server = Server::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = server.address().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let serving = tokio::spawn(server.serve(board, stopped));
+        let serving = tokio::spawn(server.serve(dashboard, stopped));
         let asking = tokio::task::spawn_blocking(move || requests.iter().map(|r| get(address, r)).collect());
         let answers = asking.await.unwrap();
         stop.send(true).unwrap();
@@ -261,7 +261,7 @@ mod tests {
     async fn each_endpoint_reports_a_consistent_pipeline() {
         let requests =
             &["GET /livez", "GET /readyz", "GET /status.json", "GET /metrics", "GET /x", "POST /metrics", "GET /"];
-        let answers = ask(board(State::Following, true), requests).await;
+        let answers = ask(dashboard(State::Following, true), requests).await;
         for (answer, line) in answers.iter().zip(["200 OK", "200 OK", "200 OK", "200 OK", "404 Not", "405 Method"]) {
             assert!(answer.starts_with(&format!("HTTP/1.1 {line}")), "{answer}");
         }
@@ -277,7 +277,7 @@ mod tests {
 
     #[tokio::test]
     async fn readyz_returns_503_and_names_the_gap() {
-        let answers = ask(board(State::Gap, false), &["GET /readyz", "GET /livez"]).await;
+        let answers = ask(dashboard(State::Gap, false), &["GET /readyz", "GET /livez"]).await;
         assert!(answers[0].starts_with("HTTP/1.1 503"), "{}", answers[0]);
         assert!(answers[0].ends_with("\r\n\r\ncluster-state: resyncing after a gap\n"), "{}", answers[0]);
         assert!(answers[1].starts_with("HTTP/1.1 200"));

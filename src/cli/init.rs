@@ -5,7 +5,7 @@ use std::io::Write as _;
 use serde_json::json;
 
 use crate::cli::args::Init;
-use crate::cli::failover::asked;
+use crate::cli::failover::ask_yes_no;
 use crate::cli::print::Printer;
 use crate::commands::init::{self, Input, Request};
 use crate::error::{Error, Result};
@@ -28,7 +28,8 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         to_recordings: options.to_recordings.as_deref(),
         output: options.output.as_deref(),
     };
-    let written = init::init(&request, || Ok(options.enable_streams || asked("--enable-streams", STREAM_QUESTION)?))?;
+    let written =
+        init::init(&request, || Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?))?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");
     }

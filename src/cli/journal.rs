@@ -1,5 +1,4 @@
-//! `journal`: prints tables for people and lines for programs. Keys and bodies are secret, and hidden unless the user
-//! asks for them.
+//! `journal`: prints tables, or JSON lines. Keys and bodies are secret, and hidden unless the user asks for them.
 
 use std::borrow::Cow;
 
@@ -18,8 +17,8 @@ use crate::error::Result;
 use crate::journal::{Cursor, SegmentInfo, Snapshot};
 use crate::model::{Checkpoint, Micros, Op, shown};
 
-/// LIMIT: size in bytes of the pieces in which output is written.
-const PIECE: usize = 64 << 10;
+/// LIMIT: bytes of output that are buffered before a write.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.
 pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
@@ -50,7 +49,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 }
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
-    journal::journals(&super::with_rows(load(target)?)?, !target.pipelines.is_empty())
+    journal::journals(&super::require_rows(load(target)?)?, !target.pipelines.is_empty())
 }
 
 fn show(options: &Show) -> Result<()> {
@@ -61,22 +60,22 @@ fn show(options: &Show) -> Result<()> {
         tracing::warn!("the output shows keys and values, which hold all secrets of the cluster");
     }
     let mut left = options.limit.unwrap_or(u64::MAX);
-    let (mut lines, mut heard) = (String::new(), true);
+    let (mut lines, mut is_stdout_open) = (String::new(), true);
     for log in logs {
         let shown = journal::show(&log, &range, &mut |entry| {
-            if left == 0 || !heard {
+            if left == 0 || !is_stdout_open {
                 return Ok(false);
             }
             left -= 1;
             lines.push_str(&entry_line(&log.name, &entry, options.values));
             lines.push('\n');
-            if lines.len() >= PIECE {
-                heard = write(&std::mem::take(&mut lines))?;
+            if lines.len() >= BUFFER_BYTES {
+                is_stdout_open = write(&std::mem::take(&mut lines))?;
             }
             Ok(true)
         });
         // If the journal is damaged, print what came before the damage.
-        heard = heard && write(&std::mem::take(&mut lines))?;
+        is_stdout_open = is_stdout_open && write(&std::mem::take(&mut lines))?;
         shown?;
     }
     Ok(())
@@ -153,7 +152,7 @@ fn content<'a>(change: &Change<'a>, values: bool) -> Vec<(&'a str, Cow<'a, str>)
     content
 }
 
-/// Returns a field with `bytes` as text under `name`. If the bytes are not text, returns them in base64 under `coded`.
+/// Returns a field with `bytes` as text under `name`. If they are not UTF-8, returns base64 under `coded`.
 fn text<'a>(name: &'a str, coded: &'a str, bytes: &'a [u8]) -> (&'a str, Cow<'a, str>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (name, text.into()),
@@ -269,7 +268,7 @@ fn checked_text(checked: &Checked) -> String {
         out.push_str(&format!("  {what}\n"));
     }
     let verdict = if *sound { "sound" } else { "DAMAGED" };
-    let torn = if *torn { "; the last write was interrupted or is still running, which is no damage" } else { "" };
+    let torn = if *torn { "; the last write was interrupted or is still running, which is harmless" } else { "" };
     let (segments, frames, changes, items) = (number(*segments), number(*frames), number(*changes), number(*items));
     out + &format!(
         "{name}: {verdict}: {segments} segments, {frames} frames, {changes} changes, {items} items of snapshots \

@@ -4,6 +4,8 @@
 //! progress and errors go to stderr.
 
 pub mod args;
+#[cfg(feature = "sqlite")]
+mod demo;
 pub mod exit;
 mod failover;
 mod history;
@@ -17,8 +19,6 @@ mod page;
 mod past;
 pub mod print;
 pub mod progress;
-#[cfg(feature = "sqlite")]
-mod show;
 pub mod signals;
 mod watch;
 mod work;
@@ -82,26 +82,26 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
         Command::Check(options) => check(&load(&options.target)?, options.print_iam, printer).await,
-        Command::Promote(options) => failover::promote(without_topics(load(&options.target)?)?, options, printer).await,
+        Command::Promote(options) => failover::promote(refuse_topics(load(&options.target)?)?, options, printer).await,
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => {
-            failover::drill(&with_rows(without_topics(load(&options.target)?)?)?, options, printer).await
+            failover::drill(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
         }
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config("drill: this build of driftless lacks the feature `sqlite`")),
         Command::Gate(options) => {
-            failover::gate(&with_rows(without_topics(load(&options.target)?)?)?, options, printer).await
+            failover::gate(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
         }
-        Command::Reverse(target) => failover::reverse(target, &without_topics(load(target)?)?, printer).await,
+        Command::Reverse(target) => failover::reverse(target, &refuse_topics(load(target)?)?, printer).await,
         Command::Forget(target) => failover::forget(&load(target)?, printer).await,
         Command::DropSlot(target) => {
             let dropped =
-                commands::drop_slot::drop_slot(&with_rows(load(target)?)?, !target.pipelines.is_empty()).await?;
+                commands::drop_slot::drop_slot(&require_rows(load(target)?)?, !target.pipelines.is_empty()).await?;
             dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
             Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
         }
         Command::Capture(target) => {
-            commands::capture::capture(&with_rows(load(target)?)?, &signals::listen()?).await.map(|()| Exit::Done)
+            commands::capture::capture(&require_rows(load(target)?)?, &signals::listen()?).await.map(|()| Exit::Done)
         }
         Command::Run(options) => {
             work::run(load_to_write(&options.target, options.overwrite, options.replace_copy)?, options, printer).await
@@ -112,11 +112,13 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         #[cfg(feature = "journal")]
         Command::Replay(options) => {
-            past::replay(with_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer).await
+            past::replay(require_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer)
+                .await
         }
         #[cfg(feature = "journal")]
         Command::Restore(options) => {
-            past::restore(with_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer).await
+            past::restore(require_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer)
+                .await
         }
         #[cfg(not(feature = "journal"))]
         Command::Replay(_) | Command::Restore(_) => {
@@ -135,13 +137,13 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]
-        Command::Demo(options) => show::run(options, printer).await,
+        Command::Demo(options) => demo::run(options, printer).await,
         #[cfg(not(feature = "sqlite"))]
         Command::Demo(_) => Err(Error::config("run the demo: this build of driftless lacks the feature `sqlite`")),
     }
 }
 
-/// Prints the findings of `check`, or only the policies.
+/// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
 async fn check(config: &Config, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
         commands::check::policies(config)?.iter().try_for_each(|policy| printer.policy(policy))?;
@@ -163,7 +165,7 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
     let mut stop = signals::listen_quietly()?;
     let mut screen = Screen::default();
     loop {
-        // Ignore the error: the table shows which status is unknown, and the next look may find it.
+        // Ignore the error: the table marks the status as unknown, and the next refresh tries again.
         let (views, _) = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return Ok(Exit::Done),
@@ -184,8 +186,8 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
     Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
 }
 
-/// Fails if the chosen pipelines copy only objects. For commands that work only on rows.
-fn with_rows(config: Config) -> Result<Config> {
+/// Fails if the chosen pipelines copy only objects. Commands that work only on rows call it.
+fn require_rows(config: Config) -> Result<Config> {
     if config.pipelines.is_empty() {
         return Err(Error::config(format!(
             "use pipeline {}: it copies objects, and this command works only on a database; choose another pipeline",
@@ -195,8 +197,8 @@ fn with_rows(config: Config) -> Result<Config> {
     Ok(config)
 }
 
-/// Fails if one of the chosen pipelines writes or reads a topic. For the commands of a failover.
-fn without_topics(config: Config) -> Result<Config> {
+/// Fails if one of the chosen pipelines writes or reads a topic. The failover commands call it.
+fn refuse_topics(config: Config) -> Result<Config> {
     match config.pipelines.iter().find(|pipeline| pipeline.has_topic()) {
         None => Ok(config),
         Some(pipeline) => Err(Error::config(format!(

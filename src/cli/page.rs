@@ -1,24 +1,24 @@
-//! The page of the status server: how much data would be lost now, and what each pipeline does. One HTML document
-//! without scripts, which the browser loads again every second. It changes nothing and holds no secret.
+//! The page of the status server: how much data would be lost now, and what each pipeline does. It is one HTML document
+//! without scripts, which the browser reloads every second. It changes nothing and holds no secret.
 
 use std::fmt::Write as _;
 
 use crate::cli::history::{History, risk};
 use crate::cli::print::number;
-use crate::cli::watch::words;
+use crate::cli::watch::state_label;
 use crate::commands::view::{View, has_been_consistent, reason};
 use crate::engine::flow::live_cluster::time;
 use crate::engine::status::{State, Status};
 use crate::model::Micros;
 
-/// The document, with names in braces where the content goes.
+/// The HTML template. Its placeholders are names in braces.
 const PAGE: &str = include_str!("page.html");
-/// Width and height of a chart, in its own units.
+/// Width and height of a chart, in SVG units.
 const CHART: (f64, f64) = (600.0, 80.0);
 
 /// One pipeline, as the page shows it.
 pub struct Shown<'p> {
-    /// Its present status.
+    /// The pipeline's current status.
     pub status: Status,
     /// The names of its source and its destination.
     pub sides: &'p [String; 2],
@@ -28,14 +28,14 @@ pub struct Shown<'p> {
     pub history: &'p History,
 }
 
-/// The answer at the top of the page.
+/// The summary at the top of the page.
 #[derive(Debug, PartialEq, Eq)]
 struct Headline {
     /// The colour: `ok`, `warn` or `bad`.
     class: &'static str,
-    /// How much would be lost.
+    /// How much data would be lost if the source failed now.
     number: String,
-    /// What that means, and what to do.
+    /// An explanation of `number`, and what the operator should do.
     sentence: String,
 }
 
@@ -50,7 +50,7 @@ pub fn page(pipelines: &[Shown<'_>], now: Micros) -> String {
         ("{sentence}", sentence),
         ("{version}", env!("CARGO_PKG_VERSION").to_owned()),
         ("{time}", time(now)),
-        // The last one, because a name in it must not be replaced.
+        // Replace this placeholder last, because a pipeline's text may itself look like a placeholder.
         ("{pipelines}", sections),
     ];
     values.iter().fold(PAGE.to_owned(), |page, (name, value)| page.replacen(name, value, 1))
@@ -109,7 +109,7 @@ fn without_source(status: &Status, now: Micros) -> Headline {
     Headline { class: "bad", number, sentence }
 }
 
-/// Whether this process copies, or has claimed the pipeline and waits for its source.
+/// Whether this process runs the pipeline. That includes waiting for the source after a claim.
 fn is_active(status: &Status) -> bool {
     match status.state {
         State::Standby => status.epoch > 0,
@@ -131,7 +131,7 @@ fn section(shown: &Shown<'_>, now: Micros) -> String {
     let mut out = format!(
         "<section>\n<h2>{} <span class=\"{class}\">{}</span></h2>\n<p class=\"dim\">{} → {}</p>\n",
         escaped(&status.name),
-        if is_silent { "the source does not answer" } else { words(&view) },
+        if is_silent { "the source does not answer" } else { state_label(&view) },
         escaped(source),
         escaped(sink)
     );
@@ -157,7 +157,7 @@ fn section(shown: &Shown<'_>, now: Micros) -> String {
     out + "</ul>\n</section>\n"
 }
 
-/// Returns a line chart of the last hours, with its greatest value. The top of the chart is that value, but at least
+/// Returns a line chart of `values`, with their maximum in the caption. The y-axis ends at the maximum, but at least at
 /// `top`, so that small values look small.
 fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clone) -> String {
     let (width, height) = CHART;
@@ -175,7 +175,7 @@ fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clo
     )
 }
 
-/// Returns a number of seconds as a person says it. No line ends before the unit.
+/// Formats seconds as `s`, `min` or `h`, with a non-breaking space before the unit.
 fn span(seconds: f64) -> String {
     let said = match seconds {
         seconds if seconds < 10.0 => format!("{seconds:.1} s"),
@@ -186,7 +186,7 @@ fn span(seconds: f64) -> String {
     said.replace(' ', "\u{a0}")
 }
 
-/// Returns `text` for use in HTML.
+/// Escapes `text` for HTML.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

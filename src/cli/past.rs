@@ -10,8 +10,8 @@ use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, number};
 use crate::cli::{progress, signals};
 use crate::commands::journal::Bound;
-use crate::commands::outcome::{Foreseen, Replayed, Restored};
-use crate::commands::replay::{self, Wanted, foresee};
+use crate::commands::outcome::{PlannedChanges, Replayed, Restored};
+use crate::commands::replay::{self, Wanted, dry_run};
 use crate::commands::restore;
 use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
@@ -26,10 +26,10 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
     };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, sorts) = foresee(&config, pipeline, &wanted).await?;
-            let mut value = plain(&whole)?;
-            value["sorts"] = plain(&sorts)?;
-            printer.event("dry_run", &value, &foreseen(&whole, &sorts))?;
+            let (whole, sorts) = dry_run(&config, pipeline, &wanted).await?;
+            let mut value = to_json(&whole)?;
+            value["sorts"] = to_json(&sorts)?;
+            printer.event("dry_run", &value, &dry_run_text(&whole, &sorts))?;
         }
         return Ok(Exit::Done);
     }
@@ -54,7 +54,7 @@ async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
     config: &'c Config,
     verb: &str,
     printer: Printer,
-    told: fn(&T, f64) -> String,
+    to_text: fn(&T, f64) -> String,
     work: impl Fn(&'c Pipeline, Shared) -> F,
 ) -> Result<Exit> {
     for pipeline in &config.pipelines {
@@ -69,14 +69,14 @@ async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
             ))
         })?;
         let seconds = begun.elapsed().as_secs_f64();
-        let mut value = plain(&done)?;
+        let mut value = to_json(&done)?;
         value["seconds"] = json!(seconds);
-        printer.event("done", &value, &told(&done, seconds))?;
+        printer.event("done", &value, &to_text(&done, seconds))?;
     }
     Ok(Exit::Done)
 }
 
-fn plain(value: &impl Serialize) -> Result<Value> {
+fn to_json(value: &impl Serialize) -> Result<Value> {
     serde_json::to_value(value).map_err(|_| Error::bug("write a result"))
 }
 
@@ -103,12 +103,12 @@ fn restored(done: &Restored, seconds: f64) -> String {
     )
 }
 
-fn foreseen(whole: &Replayed, sorts: &[Foreseen]) -> String {
+fn dry_run_text(whole: &Replayed, sorts: &[PlannedChanges]) -> String {
     let Replayed { name, from, until, changes, first, last } = whole;
     let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
     let mut out = format!("{name}: {changes} changes {span}, from {from} to {until}; driftless would write:\n");
     let rows = sorts.iter().map(|sort| {
-        let Foreseen { what, puts, patches, deletes, clears } = sort;
+        let PlannedChanges { what, puts, patches, deletes, clears } = sort;
         [what.clone(), number(*puts), number(*patches), number(*deletes), number(*clears)]
     });
     let head = ["", "PUTS", "PATCHES", "DELETES", "CLEARS"];

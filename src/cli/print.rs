@@ -17,23 +17,23 @@ use crate::engine::flow::live_cluster::time;
 use crate::error::{Error, Result};
 use crate::model::Level;
 
-/// Prints results, for people or for programs.
+/// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
-    /// Whether results are printed for programs.
+    /// Whether to print JSON instead of text.
     pub json: bool,
 }
 
 impl Printer {
-    /// Prints `value` for programs, or `people` for people.
-    pub fn either(self, value: &impl Serialize, people: &str) -> Result<()> {
-        let written = if self.json { write(&json_line(value)) } else { write(people) };
+    /// Prints `value` as JSON if `json` is set, and otherwise `text`.
+    pub fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
+        let written = if self.json { write(&json_line(value)) } else { write(text) };
         written.map(drop)
     }
 
-    /// Prints the event `name` with its `fields` for programs, or `people` for people.
-    pub fn event(self, name: &str, fields: &impl Serialize, people: &str) -> Result<()> {
-        self.either(&Event { event: name, fields }, people)
+    /// Prints the event `name` with its `fields` as JSON if `json` is set, and otherwise `text`.
+    pub fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
+        self.either(&Event { event: name, fields }, text)
     }
 
     /// Prints the status of every pipeline. Returns false if stdout is closed.
@@ -60,7 +60,7 @@ impl Printer {
         self.either(verified, &verified_text(verified))
     }
 
-    /// Prints a key in which the sides differ, in a form without secrets.
+    /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
     pub fn difference(self, what: &str, key: &str) -> Result<()> {
         self.event("difference", &json!({ "what": what, "key": key }), &format!("  {what}: {key}\n"))
     }
@@ -101,7 +101,7 @@ impl Printer {
         self.event("done", &json!({ "writes": writes, "missed": missed, "verify": verified }), &people)
     }
 
-    /// Prints a text for people and programs alike.
+    /// Prints `text` unchanged, even if `json` is set.
     pub fn text(self, text: &str) -> Result<()> {
         write(text).map(drop)
     }
@@ -111,13 +111,13 @@ impl Printer {
         self.event("forgotten", &json!({ "name": name, "what": what }), &format!("{name}: {what}\n"))
     }
 
-    /// Prints the policy of one side.
+    /// Prints the IAM policy of one side.
     pub fn policy(self, policy: &Policy) -> Result<()> {
         let document = serde_json::to_string_pretty(&policy.policy).unwrap_or_default();
         self.event("policy", policy, &format!("{} {}:\n{document}\n", policy.name, policy.side))
     }
 
-    /// Prints that a slot is gone, or the statement with which an administrator can remove it.
+    /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
     pub fn dropped(self, dropped: &Dropped) -> Result<()> {
         let Dropped { name, what, mend, .. } = dropped;
         let mend = if mend.is_empty() { String::new() } else { format!("    {mend}\n") };
@@ -162,7 +162,7 @@ fn verified_text(verified: &Verified) -> String {
     format!("{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}", said.join(", "))
 }
 
-/// Returns the counts that are not 0 as texts, such as `3 missing`.
+/// Formats each count above 0 as a text, such as `3 missing`.
 fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
     counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{} {what}", number(*count))).collect()
 }
@@ -238,7 +238,7 @@ pub(super) fn table(views: &[View], width: Option<usize>) -> String {
     out
 }
 
-/// Returns the lag of a pipeline as text. While the copy is incomplete, a lag says nothing.
+/// Returns the lag of a pipeline as text. The lag is `unknown` until the copy has been consistent.
 pub(super) fn lag(view: &View) -> String {
     let lag = view.lag_seconds.filter(|_| view.was_consistent);
     lag.map_or_else(|| "unknown".to_owned(), |lag| format!("{lag:.1} s"))
@@ -247,9 +247,9 @@ pub(super) fn lag(view: &View) -> String {
 /// Returns one sentence that tells an operator how current the copy is.
 fn sentence(view: &View) -> String {
     let is_followed = matches!(view.state.as_str(), "following" | "catching_up");
-    let is_told = view.is_silent();
+    let is_silent = view.is_silent();
     match view.lag_seconds {
-        Some(lag) if is_followed && !is_told && lag >= 1.0 => {
+        Some(lag) if is_followed && !is_silent && lag >= 1.0 => {
             let why = if view.reason.is_empty() { String::new() } else { format!(": {}", view.reason) };
             format!("the copy is {lag:.0} s behind{why}")
         }
@@ -302,7 +302,7 @@ pub(super) fn size(bytes: u64) -> String {
     format!("{value:.1} TiB")
 }
 
-/// Returns the number of columns of the terminal; `None` if stdout is none, or if the terminal does not say.
+/// Returns the number of columns of the terminal; `None` if stdout is not a terminal, or reports no width.
 fn width() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
     Some(usize::from(size.ws_col)).filter(|width| *width > 0)
@@ -325,7 +325,7 @@ pub(super) fn write(text: &str) -> Result<bool> {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
-        // Drop the rest: a closed pipe is no failure of the work.
+        // Discard the output: a closed pipe does not make the command fail.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Error::transient(format!("write the result to stdout: {}", error.kind()))),
     }

@@ -1,7 +1,7 @@
 //! Shows progress on stderr: bars on a terminal, log lines elsewhere.
 //!
-//! This file only reads the status of pipelines, so no pipeline waits for it. [`Stderr`] keeps log lines and bars apart
-//! on the terminal.
+//! This file only reads the status of pipelines, so it never blocks one. [`Stderr`] keeps log lines from overwriting
+//! the bars.
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal as _, Write};
@@ -15,10 +15,9 @@ use crate::cli::print::{number, size};
 use crate::commands::view::reason;
 use crate::engine::status::{Shared, State, Status};
 
-/// Pause between two updates of the bars. Without bars, `TELL` is the pause between two log lines.
-const DRAW: Duration = Duration::from_millis(200);
-const TELL: Duration = Duration::from_secs(10);
-/// LIMIT: rates are averages over this time. It is long enough to read them, and short enough to show a stall.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// LIMIT: rates are averages over this time. It is long enough for a steady number, and short enough to show a stall.
 const WINDOW: Duration = Duration::from_secs(5);
 
 fn bars() -> &'static MultiProgress {
@@ -53,7 +52,7 @@ async fn show(pipelines: Vec<Shared>, draw: bool) {
     let draw = draw && std::io::stderr().is_terminal();
     let mut lines: Vec<Line> = pipelines.into_iter().map(|shared| Line::new(shared, draw)).collect();
     loop {
-        tokio::time::sleep(if draw { DRAW } else { TELL }).await;
+        tokio::time::sleep(if draw { REDRAW_INTERVAL } else { LOG_INTERVAL }).await;
         for line in &mut lines {
             line.tick(Instant::now());
         }
@@ -68,8 +67,8 @@ struct Line {
     since: Instant,
     /// The state, whether the source is silent, and when either of the two last changed.
     state: (State, bool, Instant),
-    /// How long the state had lasted when the log last gave the reason for it.
-    named: Option<Duration>,
+    /// How long the state had lasted when its reason was last logged.
+    last_logged: Option<Duration>,
 }
 
 impl Drop for Line {
@@ -89,9 +88,9 @@ impl Line {
             bars().add(ProgressBar::new(1).with_style(style).with_prefix(shared.get().name))
         });
         let now = shared.get();
-        let (rows, changes) = (Meter::begun(now.walk.rows), Meter::begun(now.changes));
+        let (rows, changes) = (Meter::starting_at(now.walk.rows), Meter::starting_at(now.changes));
         let since = Instant::now();
-        Self { shared, bar, rows, changes, since, state: (now.state, false, since), named: None }
+        Self { shared, bar, rows, changes, since, state: (now.state, false, since), last_logged: None }
     }
 
     fn tick(&mut self, now: Instant) {
@@ -108,31 +107,31 @@ impl Line {
                 bar.set_position(if walking { walk.ranges_done as u64 } else { u64::from(status.consistent) });
                 bar.set_message(sentence);
             }
-            // Without bars, log regular lines only for work that has an end.
+            // Without bars, log progress only during a first copy or a resync.
             None if is_walking(status.state) => tracing::info!(stream = status.name, "{sentence}"),
             None => self.explain(&status, now),
         }
     }
 
-    /// Logs the reason why a state lasts.
+    /// Logs why the pipeline is still in its current state, if [`is_due`] allows it.
     fn explain(&mut self, status: &Status, now: Instant) {
         let is_silent = !status.silence.is_zero();
         if (self.state.0, self.state.1) != (status.state, is_silent) {
-            (self.state, self.named) = ((status.state, is_silent, now), None);
+            (self.state, self.last_logged) = ((status.state, is_silent, now), None);
         }
         let (lasted, why) = (now.saturating_duration_since(self.state.2), reason(status));
-        if !why.is_empty() && is_due(lasted, self.named) {
-            self.named = Some(lasted);
+        if !why.is_empty() && is_due(lasted, self.last_logged) {
+            self.last_logged = Some(lasted);
             let (stream, state) = (status.name.as_str(), status.state.word());
             tracing::info!(stream, "{state} for {}: {why}", duration(lasted));
         }
     }
 }
 
-/// Returns whether to log again why a state lasts: after a minute, and then each time that its duration has doubled. A
-/// process may stand by for months.
-fn is_due(lasted: Duration, named: Option<Duration>) -> bool {
-    lasted >= named.map_or(Duration::from_secs(60), |named| 2 * named)
+/// Returns whether to log the reason for a state: after a minute, and then each time its duration has doubled. The
+/// interval grows because a process may stand by for months.
+fn is_due(lasted: Duration, last_logged: Option<Duration>) -> bool {
+    lasted >= last_logged.map_or(Duration::from_secs(60), |last_logged| 2 * last_logged)
 }
 
 fn is_walking(state: State) -> bool {
@@ -168,9 +167,9 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
     }
 }
 
-/// Returns how long the remaining ranges take, if they are as fast as the finished ones.
+/// Estimates how long the remaining ranges take, from the speed of the finished ranges.
 pub(super) fn left(done: usize, all: usize, elapsed: Duration) -> Option<Duration> {
-    // One finished range says too little: it may be much smaller than the others.
+    // One finished range is too small a sample: it may be much smaller than the others.
     if done < 2 || done > all {
         return None;
     }
@@ -191,7 +190,7 @@ struct Meter(VecDeque<(Duration, u64)>);
 
 impl Meter {
     /// Starts at the current count `count`, so that the first rate is right, too.
-    fn begun(count: u64) -> Self {
+    fn starting_at(count: u64) -> Self {
         Self([(Duration::ZERO, count)].into())
     }
 
@@ -218,8 +217,8 @@ mod tests {
     #[test]
     fn rate_covers_recent_seconds_and_survives_a_counter_reset() {
         let at = Duration::from_secs;
-        assert_eq!(Meter::begun(500).rate(at(10), 1_500), 100.0, "the first line already shows a rate");
-        let mut meter = Meter::begun(0);
+        assert_eq!(Meter::starting_at(500).rate(at(10), 1_500), 100.0, "the first line already shows a rate");
+        let mut meter = Meter::starting_at(0);
         assert_eq!(meter.rate(at(0), 0), 0.0);
         for second in 1..=20 {
             meter.rate(at(second), second * 100);
@@ -231,11 +230,11 @@ mod tests {
 
     #[test]
     fn long_state_is_explained_after_a_minute_then_less_often() {
-        let (mut named, mut times) = (None, Vec::new());
+        let (mut last_logged, mut times) = (None, Vec::new());
         for second in (0..1_000).step_by(10) {
             let lasted = Duration::from_secs(second);
-            if is_due(lasted, named) {
-                named = Some(lasted);
+            if is_due(lasted, last_logged) {
+                last_logged = Some(lasted);
                 times.push(second);
             }
         }

@@ -9,12 +9,12 @@ use tokio::sync::watch;
 use crate::cli::exit::Exit;
 use crate::error::{Error, Result};
 
-/// Listens for signals. At the first one, logs how to stop at once, and sets the returned value to true.
+/// Listens for signals. The first signal sets the returned value to true, and logs how to stop at once.
 pub fn listen() -> Result<watch::Receiver<bool>> {
     start(|| tracing::info!("stopping: finishing the writes in progress; press Ctrl-C again to stop at once"))
 }
 
-/// Listens for signals, like [`listen`], for a command that only reads. The log says nothing.
+/// Listens for signals, like [`listen`], for a command that only reads. Logs nothing at the first signal.
 pub fn listen_quietly() -> Result<watch::Receiver<bool>> {
     start(|| {})
 }

@@ -12,24 +12,24 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// The columns before the reason, and their greatest widths in characters.
 const HEAD: [(&str, usize); 5] = [("PIPELINE", 20), ("STATE", 12), ("LAG", 9), ("CHANGES/S", 9), ("LEFT", 7)];
 
-/// What is known of a pipeline since `status --watch` began.
-struct Seen {
-    /// The time of the last look, and the number of changes that the pipeline had written.
+/// Earlier readings of a pipeline, from which the screen computes its rate and time left.
+struct Readings {
+    /// The time of the last refresh, and the number of changes that the pipeline had written.
     last: (Instant, u64),
-    /// When the present copy was first seen, and how many of its ranges were finished.
+    /// When the screen first saw the running copy, and how many ranges were finished at that time.
     copy: (Instant, usize),
 }
 
 /// Draws the status of all pipelines, and remembers what it needs for rates.
 #[derive(Default)]
 pub struct Screen {
-    seen: BTreeMap<String, Seen>,
+    seen: BTreeMap<String, Readings>,
 }
 
 impl Screen {
     /// Returns the screen for a terminal with `width` columns. `clock` is the time to show.
     pub fn draw(&mut self, views: &Views, width: usize, clock: &str, now: Instant) -> String {
-        let mut out = format!("{CLEAR}{clock}  Ctrl-C leaves; driftless continues\n");
+        let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
         let mut head = HEAD;
         // Leave room for the reasons.
         let names = views.pipelines.iter().map(|view| view.name.chars().count());
@@ -40,13 +40,13 @@ impl Screen {
             let seen = self
                 .seen
                 .entry(view.name.clone())
-                .or_insert(Seen { last: (now, view.changes), copy: (now, view.ranges_done) });
+                .or_insert(Readings { last: (now, view.changes), copy: (now, view.ranges_done) });
             let (before, changes) = std::mem::replace(&mut seen.last, (now, view.changes));
             let rate = per_second(view.changes.saturating_sub(changes), now - before);
             if view.state != "snapshot" || view.ranges_done < seen.copy.1 {
                 seen.copy = (now, view.ranges_done);
             }
-            let left = rest(view, now - seen.copy.0, seen.copy.1);
+            let left = time_left(view, now - seen.copy.0, seen.copy.1);
             out += &line(view, [&rate, &left], &head, width);
         }
         out
@@ -58,9 +58,9 @@ fn per_second(changes: u64, span: Duration) -> String {
     if seconds == 0.0 { String::new() } else { number((changes as f64 / seconds).round() as u64) }
 }
 
-/// Returns the time until the first copy is complete, if it goes on as fast as in `span`, in which the number of
-/// finished ranges rose from `begun`. Empty if that is unknown.
-fn rest(view: &View, span: Duration, begun: usize) -> String {
+/// Estimates the time until the first copy is complete; empty if unknown. `begun` is the number of ranges that were
+/// finished `span` ago.
+fn time_left(view: &View, span: Duration, begun: usize) -> String {
     let left = left(view.ranges_done.saturating_sub(begun), view.ranges.saturating_sub(begun), span);
     match left.filter(|_| view.state == "snapshot").map(|left| left.as_secs_f64()) {
         None => String::new(),
@@ -72,7 +72,7 @@ fn rest(view: &View, span: Duration, begun: usize) -> String {
 /// Returns the line of one pipeline. The reason fills the rest of the line.
 fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: usize) -> String {
     let lag = lag(view);
-    let state = if view.is_silent() { "no answer" } else { words(view) };
+    let state = if view.is_silent() { "no answer" } else { state_label(view) };
     let cells = [&view.name, state, &lag, rate, left];
     let cells = cells.iter().zip(head).map(|(cell, (_, width))| format!("{:width$}", cut(cell, *width)));
     let text = cells.chain([view.reason.clone()]).collect::<Vec<_>>().join(" ");
@@ -80,7 +80,7 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
     format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
 }
 
-/// Returns at most `width` characters of `text`, with a mark if some are missing.
+/// Returns at most `width` characters of `text`, ending in `…` if it was longer.
 fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
@@ -88,8 +88,8 @@ fn cut(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// Returns the state of a pipeline as people say it.
-pub fn words(view: &View) -> &str {
+/// Returns the state of a pipeline in plain words, such as `up to date`.
+pub fn state_label(view: &View) -> &str {
     match view.state.as_str() {
         "catching_up" if view.consistent && view.reason.is_empty() => "up to date",
         "standby" => "stands by",
@@ -101,8 +101,8 @@ pub fn words(view: &View) -> &str {
     }
 }
 
-/// Returns the number of the terminal's colour: green if all is well, yellow while driftless works on it, red if a
-/// person must look.
+/// Returns the ANSI colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
+/// needs an operator.
 fn colour(view: &View) -> u8 {
     match view.state.as_str() {
         "promoted" => 32,

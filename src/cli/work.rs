@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
-use crate::cli::http::{Board, Server};
+use crate::cli::http::{Dashboard, Server};
 use crate::cli::print::Printer;
 use crate::cli::progress;
 use crate::cli::signals;
@@ -30,15 +30,15 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
     let shown: Vec<Shared> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let board = Arc::new(Board::new(work.statuses().to_vec(), work.sides(), metrics));
-    // Keep the status server until this function ends: a process that was told to stop may still have much to write.
+    let dashboard = Arc::new(Dashboard::new(work.statuses().to_vec(), work.sides(), metrics));
+    // Keep the status server until this function ends: after a stop signal, the last writes may take long.
     let (_serving, over) = watch::channel(false);
     if let Some(address) = config.listen {
         let server = match config.is_listen_chosen {
             true => Server::bind(address).await?,
             false => Server::bind_default(address).await?,
         };
-        tokio::spawn(server.serve(board, over));
+        tokio::spawn(server.serve(dashboard, over));
     }
     #[cfg(feature = "journal")]
     if options.target.pipelines.is_empty() {
@@ -50,7 +50,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
 
 pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
     let mut stopped = signals::listen()?;
-    // Find a mistake in the last pipeline before the first one starts.
+    // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     Work::open(&config, &[])?;
     for pipeline in &config.pipelines {
         let status = Shared::new(&pipeline.name);
@@ -100,14 +100,14 @@ pub(super) async fn compare(config: Config, options: &Verify, printer: Printer) 
     Ok(exit)
 }
 
-/// Returns how a key differs, and the text that shows the key without its secrets.
+/// Returns the kind of a difference, and its key as text with the secret parts hidden.
 fn shown((table, key, difference): &Sample) -> (&'static str, String) {
     let what = match difference {
         Difference::Missing => "missing",
         Difference::Different => "different",
         Difference::Extra => "extra",
     };
-    // Names of sequences are no secrets.
+    // The name of a sequence is not secret.
     let shown = match table.strip_prefix('!') {
         Some(table) => format!("{table} {}", String::from_utf8_lossy(key)),
         None => model::shown(table, key),

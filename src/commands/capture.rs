@@ -16,7 +16,7 @@ use crate::config::{Config, Enabled};
 use crate::engine::retry::{self, Reaction};
 use crate::error::{Error, Result};
 
-/// If a capture ran longer than this, its next failure counts as the first one.
+/// A capture that ran longer than this resets its count of failures.
 const STEADY: Duration = Duration::from_secs(60);
 
 /// Captures every configured source until told to stop.
@@ -56,7 +56,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
     first
 }
 
-/// Captures one source, and retries after errors that may pass.
+/// Captures one source, and retries after temporary errors.
 async fn one(name: String, reader: Reader, mut stop: watch::Receiver<bool>) -> Result<()> {
     let (mut failures, mut has_worked) = (0, false);
     loop {

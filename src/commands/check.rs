@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::backends::endpoint::{Endpoint, Side};
-use crate::commands::fits::cost;
+use crate::commands::cost::cost;
 use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::outcome::{CheckResult, Policy};
 use crate::commands::route::{Route, open};
@@ -24,7 +24,7 @@ use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long to watch whether an owner changes its record. A live owner does so at least every two and a half
 /// seconds.
-const REFRESH: Duration = Duration::from_millis(3_000);
+const OWNER_WATCH: Duration = Duration::from_millis(3_000);
 
 /// Returns all findings, for every pipeline of the configuration.
 pub async fn check(config: &Config) -> Vec<CheckResult> {
@@ -59,7 +59,7 @@ async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
     findings.list
 }
 
-/// Joins the findings of siblings. A finding that several of them have is shown once, under the name of their pipeline.
+/// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
 fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
     let mut all: Vec<CheckResult> = Vec::new();
@@ -79,7 +79,7 @@ fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
 /// Config, if a pipeline cannot be opened.
 pub fn policies(config: &Config) -> Result<Vec<Policy>> {
     let mut all = Vec::new();
-    // Siblings need the same policies.
+    // All slices of a pipeline need the same policies.
     for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {
         let route = Route::open(config, pipeline)?;
         let servers = (route.sink.layout == Layout::Teleport).then(|| route.sink.server_policy()).flatten();
@@ -96,7 +96,7 @@ pub fn policies(config: &Config) -> Result<Vec<Policy>> {
 struct Findings {
     name: String,
     list: Vec<CheckResult>,
-    /// The sides that answered a question with an error, or not at all.
+    /// The sides for which a request failed.
     failed: Vec<String>,
 }
 
@@ -141,12 +141,12 @@ impl Findings {
             return;
         }
         if self.answers("src")
-            && let Err(error) = route.meet().await
+            && let Err(error) = route.connect().await
         {
             return self.error("", &error);
         }
         let record = inspect(&route).await;
-        self.of_life(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
+        self.of_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
         let record = match record {
             Ok(record) => record,
             Err(error) => return self.error("dst", &error),
@@ -193,8 +193,8 @@ impl Findings {
         self.add_all("dst", found.sink);
     }
 
-    /// Reads the whole source. Reports what a first copy costs, and which items are too large for the destination. Does
-    /// nothing if both sides have the same backend, because then every item fits, or if the source charges for reads.
+    /// Reads the whole source. Reports what a first copy costs, and which items are too large for the destination.
+    /// Skips a source that charges for reads. Also skips a copy within one backend, where every item fits.
     async fn of_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
         let (source, sink) = (&route.source, &route.sink);
         let is_concerned = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
@@ -220,12 +220,12 @@ impl Findings {
         }
     }
 
-    /// Returns whether every question to this side was answered.
+    /// Returns whether no request to this side has failed.
     fn answers(&self, side: &str) -> bool {
         !self.failed.iter().any(|failed| failed == side)
     }
 
-    /// Returns whether a side has no errors so far. After an error, further questions would only repeat it.
+    /// Returns whether a side has no errors so far. After an error, further checks would only repeat it.
     fn sound(&self, side: &str) -> bool {
         !self.list.iter().any(|finding| finding.side == side && finding.severity == Level::Error)
     }
@@ -259,7 +259,7 @@ impl Findings {
     }
 
     /// Reports an error if a cluster runs on the destination.
-    async fn of_life(&mut self, route: &Route, record: Option<&StreamRecord>) {
+    async fn of_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
         let Some(guard) = route.guard(Arc::new(RealClock::default())) else { return };
         if let Err(error) = guard.admit(record).await
             && error.fault() == Fault::Live
@@ -309,7 +309,7 @@ impl Findings {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }
-        tokio::time::sleep(REFRESH).await;
+        tokio::time::sleep(OWNER_WATCH).await;
         let later = inspect(route).await.ok()??;
         (later.pulse() != record.pulse()).then_some(later.owner)
     }

@@ -1,7 +1,7 @@
 //! Reads which cluster a store holds, and whether an auth server may start on it.
 //!
-//! An auth server that finds no authorities makes new ones without asking, and then refuses every client. So no auth
-//! server may start on a copy that lacks authorities or their keys.
+//! An auth server that finds no certificate authorities makes new ones without asking, and then refuses every client.
+//! So no auth server may start on a copy that lacks authorities or their keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,12 +29,12 @@ const NAME: &[u8] = b"/cluster_configuration/name";
 const AUTHORITIES: &str = "/authorities/";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
 const NEEDED: [&str; 2] = ["host", "user"];
-/// Bounds of the keys of the authorities and of the cluster's name. No item has a bound as its key, because some stores
-/// count the first bound to the range, and others the second.
+/// The key ranges that hold the authorities and the cluster's name. Stores differ in which bound they include, so no
+/// bound is the key of an item.
 const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
     [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
-/// LIMIT: how long a failover waits for the number of items.
-const COUNTED: Duration = Duration::from_secs(5);
+/// LIMIT: how long `promote` may spend counting items.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: ranges that are read at the same time, and the size of their pages in bytes.
 const AT_ONCE: usize = 8;
 const PAGE_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ pub struct Authority {
     /// The type, such as `host`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The cluster that it belongs to: this one, or a trusted one.
+    /// The name of the authority's cluster: the store's own cluster, or a trusted cluster.
     pub cluster: String,
     /// The pins of its certificates, as `tctl status` prints them.
     pub pins: Vec<String>,
@@ -70,12 +70,12 @@ pub struct Authority {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Keys {
-    /// The store has none.
+    /// The store has no private key.
     #[default]
     Missing,
-    /// The store has them.
+    /// The store has the private keys.
     Stored,
-    /// They are in a key management service or a hardware module, and the store only names them.
+    /// The keys are in a key management service or a hardware module, and the store only names them.
     Elsewhere,
 }
 
@@ -106,7 +106,7 @@ impl Contents {
         elsewhere.map(|one| one.kind.as_str()).collect()
     }
 
-    /// Returns what may keep an auth server from working after it has started on this store.
+    /// Returns warnings about problems that an auth server may have after it has started on this store.
     pub fn warnings(&self) -> Vec<String> {
         let kinds = self.kept_elsewhere();
         if kinds.is_empty() {
@@ -164,11 +164,11 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 }
 
 /// Reads the cluster and its authorities, and counts all items. If a store is so large that this takes more than
-/// [`COUNTED`], leaves the counts out.
+/// [`COUNT_TIMEOUT`], leaves the counts out.
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_soon(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
+pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
     let needed = async {
         let mut ranges = Vec::new();
         let whole = store.ranges(1).await?;
@@ -177,7 +177,7 @@ pub async fn read_soon(store: &dyn Store, bodies: &dyn Bodies) -> Result<Content
         }
         scan(store, bodies, &ranges).await
     };
-    let (needed, all) = tokio::join!(needed, tokio::time::timeout(COUNTED, read(store, bodies)));
+    let (needed, all) = tokio::join!(needed, tokio::time::timeout(COUNT_TIMEOUT, read(store, bodies)));
     let Contents { cluster, authorities, .. } = needed?;
     let Contents { items, classes, .. } = all.unwrap_or_else(|_| Ok(Contents::default()))?;
     Ok(Contents { cluster, authorities, items, classes })

@@ -30,11 +30,11 @@ const MAX_ANSWER: u64 = 1 << 20;
 /// LIMIT: connections at a time; further clients wait until one closes.
 const MAX_CLIENTS: usize = 8;
 /// LIMIT: how long a client may take to send its request.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: longest path of a socket in Linux, without the terminating zero.
 const MAX_PATH: usize = 107;
 
-/// A client's request.
+/// A client's request on the control socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Request {
@@ -57,7 +57,7 @@ enum Answer {
 
 /// Answers the requests of clients.
 pub trait Handler: Send + Sync {
-    /// Does what the request asks for, and returns the answer.
+    /// Executes the request, and returns the answer.
     fn handle(&self, request: Request) -> Fut<'_, Value>;
 }
 
@@ -88,7 +88,7 @@ impl Server {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
         }
-        let reached = Reached::new(local).map_err(failed)?;
+        let reached = SocketPath::new(local).map_err(failed)?;
         let listener = UnixListener::bind(&reached.path).map_err(failed)?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
         Ok(Self { listener, path })
@@ -133,14 +133,14 @@ async fn answer(mut stream: UnixStream, handler: &dyn Handler) -> std::io::Resul
     let (reader, mut writer) = stream.split();
     let mut reader = BufReader::new(reader);
     loop {
-        let Ok(line) = tokio::time::timeout(PATIENCE, read_line(&mut reader, MAX_REQUEST)).await else { return Ok(()) };
+        let Ok(line) = tokio::time::timeout(TIMEOUT, read_line(&mut reader, MAX_REQUEST)).await else { return Ok(()) };
         let Some(line) = line? else { return Ok(()) };
         let answer = match serde_json::from_str(&line) {
             Err(_) => Answer::Error("unknown request: this process runs another version of driftless".into()),
             Ok(request) => {
                 let handled = tokio::select! {
                     handled = handler.handle(request) => handled,
-                    () = left(&mut reader) => return Ok(()),
+                    () = disconnected(&mut reader) => return Ok(()),
                 };
                 handled.map_or_else(|error| Answer::Error(error.to_string()), Answer::Ok)
             }
@@ -151,7 +151,7 @@ async fn answer(mut stream: UnixStream, handler: &dyn Handler) -> std::io::Resul
 }
 
 /// Waits until the client has disconnected. Then its request needs no answer.
-async fn left(reader: &mut (impl AsyncBufRead + Unpin)) {
+async fn disconnected(reader: &mut (impl AsyncBufRead + Unpin)) {
     // A client that has already sent its next request still waits for its answers.
     if matches!(reader.fill_buf().await, Ok(more) if !more.is_empty()) {
         std::future::pending::<()>().await;
@@ -174,10 +174,10 @@ async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), most: u64) -> std::
 /// stream.
 ///
 /// # Errors
-/// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if it could
-/// not do what the request asks for. Corrupt, if the process runs another version of driftless.
+/// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
+/// request failed. Corrupt, if the process runs another version of driftless.
 pub async fn ask(local: &Local, request: Request, patience: Duration) -> Result<Option<Value>> {
-    let Ok(reached) = Reached::new(local) else { return Ok(None) };
+    let Ok(reached) = SocketPath::new(local) else { return Ok(None) };
     let Ok(mut stream) = UnixStream::connect(&reached.path).await else { return Ok(None) };
     let attempt = format!("ask the process that uses {}", local.dir().display());
     let broken = |error: std::io::Error| Error::transient(format!("{attempt}: {}", error.kind()));
@@ -200,12 +200,12 @@ pub async fn ask(local: &Local, request: Request, patience: Duration) -> Result<
 
 /// A path to the socket that fits into the kernel's limit. If the socket's own path is too long, `path` leads through
 /// `/proc/self/fd`, and is valid only while this value lives.
-struct Reached {
+struct SocketPath {
     path: PathBuf,
     _dir: Option<std::fs::File>,
 }
 
-impl Reached {
+impl SocketPath {
     fn new(local: &Local) -> std::io::Result<Self> {
         let path = local.file(SOCKET);
         if path.as_os_str().len() <= MAX_PATH {
@@ -238,18 +238,18 @@ mod tests {
 
     async fn exchange(dir: &Path) {
         let local = Local::new(dir, "stream");
-        assert_eq!(ask(&local, Request::Status, PATIENCE).await.unwrap(), None, "no process runs");
+        assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None, "no process runs");
         local.make().unwrap();
         std::fs::write(local.file(SOCKET), "left over").unwrap();
         let server = Server::bind(&local).unwrap();
         assert_eq!(local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(server.serve(Arc::new(Echo), stopped));
-        let answer = ask(&local, Request::Status, PATIENCE).await.unwrap().unwrap();
+        let answer = ask(&local, Request::Status, TIMEOUT).await.unwrap().unwrap();
         assert_eq!(answer["state"], "following");
-        let error = ask(&local, Request::Repair, PATIENCE).await.unwrap_err();
+        let error = ask(&local, Request::Repair, TIMEOUT).await.unwrap_err();
         assert_eq!(error.to_string(), "repair: the source is away");
-        let reached = Reached::new(&local).unwrap();
+        let reached = SocketPath::new(&local).unwrap();
         let mut stream = UnixStream::connect(&reached.path).await.unwrap();
         stream.write_all(b"{\"op\":\"sing\"}\n").await.unwrap();
         let mut said = String::new();
@@ -258,7 +258,7 @@ mod tests {
         stop.send(true).unwrap();
         serving.await.unwrap();
         assert!(!local.file(SOCKET).try_exists().unwrap(), "the server removes its socket");
-        assert_eq!(ask(&local, Request::Status, PATIENCE).await.unwrap(), None);
+        assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None);
     }
 
     #[tokio::test]

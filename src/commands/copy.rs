@@ -46,9 +46,9 @@ pub async fn copy(
             route.local.taken()
         )));
     };
-    let sides = waiting("the source and the destination to answer", route.meet());
+    let sides = waiting("the source and the destination to answer", route.connect());
     of_stream(pipeline.name.as_str().into(), sides).await?;
-    route.tell_unseen().await;
+    route.warn_of_unseen().await;
     pair::warn(&route, Vec::new()).await;
     let owner = ownership.owner().clone();
     mark::end_earlier(&route, pipeline, &owner).await?;

@@ -22,7 +22,7 @@ const ITEMS: u64 = 20_000;
 /// Pause between two writes of the cluster.
 const PAUSE: Duration = Duration::from_millis(2);
 /// LIMIT: how long one step may take. Each takes a second or two, unless the disk is very slow.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Result of the demo.
 #[derive(Clone, Debug)]
@@ -108,7 +108,7 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         if !self.keep {
-            // What cannot be removed stays in the system's temporary folder.
+            // If this fails, the files stay in the system's temporary folder.
             drop(std::fs::remove_dir_all(&self.path));
         }
     }
@@ -164,7 +164,7 @@ impl Program {
             }
             let ended =
                 running.try_wait().map_err(|error| Error::transient("watch the demo's replicator").because(error))?;
-            if ended.is_some() || begun.elapsed() > PATIENCE {
+            if ended.is_some() || begun.elapsed() > TIMEOUT {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let last = log.lines().last().unwrap_or("nothing");
                 return Err(Error::transient(format!(

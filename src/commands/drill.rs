@@ -38,12 +38,12 @@ use crate::model::Layout;
 use crate::yaml::Process;
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
-const PATIENCE: Duration = Duration::from_secs(3 * 60);
+const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// LIMIT: how long an auth server may take to stop, before driftless kills it.
-const FAREWELL: Duration = Duration::from_secs(10);
-/// Pause between two looks at the server.
-const LOOK: Duration = Duration::from_millis(500);
-/// LIMIT: characters that are shown of the server's last error.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the auth server is ready.
+const POLL: Duration = Duration::from_millis(500);
+/// LIMIT: how many characters of the server's last error to show.
 const SHOWN: usize = 300;
 
 /// A shell script that starts the program in its arguments, and stops it when the pipe on standard input closes. So the
@@ -171,7 +171,7 @@ impl Scratch {
         let none = std::mem::replace(&mut scratch.dst, Arc::clone(&scratch.src));
         scratch.src = Arc::clone(&pipeline.dst);
         let copying = copy(&config, &config.pipelines[0], false, Shared::new(&pipeline.name), stop);
-        // Its log lines could alarm an operator, who knows no pipeline `drill`.
+        // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;
         let scratch = &mut config.pipelines[0];
@@ -184,7 +184,7 @@ impl Scratch {
         let route = Route::open(config, &config.pipelines[0])?;
         let Some(store) = &route.whole_source else { return Err(Error::bug("drill: no store of the copy is open")) };
         let bodies = bodies(route.source.backend)?;
-        // Not those of the destination, because `run` may change it at any time.
+        // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
         let begun = Instant::now();
         let mut server = Server::start(program, &self.dir, &copy.cluster)?;
@@ -234,7 +234,7 @@ impl Server {
         let mut command = Command::new("sh");
         command.args(["-c", START, "sh"]).arg(program.teleport).args(["start", "-c"]).arg(&file);
         command.env_clear().envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        // If the terminal closes, it ends this process, but must not reach the server: that would start itself again.
+        // Keep the SIGHUP of a closing terminal from the server: Teleport would restart itself.
         command.process_group(0);
         command.stdin(Stdio::piped()).stdout(output.try_clone().map_err(failed)?).stderr(output);
         Ok(Self { process: command.spawn().map_err(failed)?, log })
@@ -244,7 +244,7 @@ impl Server {
     async fn until_ready(&mut self, route: &Route) -> Option<String> {
         let begun = Instant::now();
         let guard = route.guard(Arc::new(RealClock::default()))?;
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < TIMEOUT {
             // An error means that the server has locked its database, so look again.
             if guard.source_servers().await.is_ok_and(|servers| !servers.is_empty()) {
                 return None;
@@ -252,9 +252,9 @@ impl Server {
             if let Ok(Some(status)) = self.process.try_wait() {
                 return Some(format!("the auth server ended with {status}: {}", self.last_error()));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
         }
-        Some(format!("the auth server was not ready after {} s: {}", PATIENCE.as_secs(), self.last_error()))
+        Some(format!("the auth server was not ready after {} s: {}", TIMEOUT.as_secs(), self.last_error()))
     }
 
     /// Returns the end of the server's log, from its last error on.
@@ -277,7 +277,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let begun = Instant::now();
-        while begun.elapsed() < FAREWELL && matches!(self.process.try_wait(), Ok(None)) {
+        while begun.elapsed() < STOP_TIMEOUT && matches!(self.process.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(20));
         }
         // Both calls fail if the server has already ended.
@@ -309,7 +309,7 @@ fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) ->
     )
 }
 
-/// Returns the authorities whose keys a server on this machine cannot use, as a sentence.
+/// Returns a sentence that names the authorities whose keys a server on this machine cannot use.
 fn unusable(contents: &Contents) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {
@@ -335,7 +335,7 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     all
 }
 
-/// Returns the authorities that the server has made because the copy has none of their type.
+/// Returns a warning about the authorities that the server created because the copy has none of their type.
 fn made(copy: &Contents, running: &Contents) -> Option<String> {
     let new = running.authorities.iter().filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();

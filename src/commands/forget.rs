@@ -1,4 +1,4 @@
-//! `forget`: removes everything that driftless keeps for pipelines that are given up.
+//! `forget`: removes everything that driftless keeps for pipelines that will not run again.
 //!
 //! Invariant: all pipelines are checked before anything is removed, because they may share a journal.
 
@@ -18,13 +18,13 @@ struct Idle<'c> {
     pipeline: &'c Pipeline,
     route: Route,
     ownership: Ownership,
-    /// The lock of the journal, which keeps out `capture`. `None` if the pipeline's folder has no journal.
+    /// The journal's lock, which keeps `capture` from writing. `None` if the pipeline's folder has no journal.
     journal: Option<File>,
 }
 
-/// Removes what the pipelines have left: their records at the destinations, their slots, and their folders with the
-/// journals, which hold private keys of the cluster. The copied data stays. Returns sentences about what was removed,
-/// each with the name of its pipeline.
+/// Removes each pipeline's records at the destination, its slot, and its folder. The journal in that folder holds
+/// private keys of the cluster. The copied data stays. Returns sentences about what was removed, each with the name of
+/// its pipeline.
 ///
 /// # Errors
 /// Config, while a process runs one of the pipelines, or while another pipeline uses one of the journals.
@@ -70,7 +70,7 @@ async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
             "its journal also belongs to {others}; to forget all of them, name each with `-p`"
         )));
     }
-    if status::is_run(&route).await? {
+    if status::is_running(&route).await? {
         return Err(refused("a process runs this pipeline; stop it first"));
     }
     let taken = || refused(&format!("another process runs a pipeline of this name; {}", route.local.taken()));

@@ -1,4 +1,4 @@
-//! Runs the stream of one slice whenever the consumer group assigns the slice to this process.
+//! Runs the stream of one slice (a partition of a topic) whenever the consumer group assigns the slice to this process.
 //!
 //! The group only distributes the work. The claim in the destination decides who may write, so two processes that both
 //! believe that they have a slice do no harm.
@@ -18,7 +18,7 @@ use crate::model::Assignment;
 /// it has lost its slices.
 const AFTER_FENCE: Duration = Duration::from_secs(3);
 
-/// One stream's part in the consumer group.
+/// One stream's membership in the consumer group.
 pub(super) struct Member<'a> {
     topic: &'a dyn Topic,
     assignment: watch::Receiver<Assignment>,
@@ -56,7 +56,7 @@ impl<'a> Member<'a> {
     /// Runs `stream`. Sets `halt` when the process stops or loses the slice.
     ///
     /// # Errors
-    /// Those of the stream, except that another process has claimed it.
+    /// The errors of `stream`, except `Fenced`.
     pub(super) async fn run(
         &mut self,
         halt: watch::Sender<bool>,
@@ -98,7 +98,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Leaves the group. This also ends the siblings: otherwise the group would leave a failed slice with this process.
+    /// Leaves the consumer group, which stops all slices of this process. Otherwise the group would never reassign a
+    /// failed slice.
     pub(super) async fn leave(self, has_failed: bool) {
         if has_failed {
             tracing::warn!(
@@ -109,7 +110,8 @@ impl<'a> Member<'a> {
         self.topic.leave().await;
     }
 
-    /// Shows a stream that does not run. Keeps only the counters: other processes move the stream on in the meantime.
+    /// Sets the status of a stream that is not running. Keeps only the counters: another process may advance the
+    /// stream.
     fn show(&self, state: State, reason: &str, is_elsewhere: bool) {
         self.status.forget_lag();
         let status = self.status.update(|status| {

@@ -1,7 +1,8 @@
 //! `journal ls`, `journal show` and `journal verify`: list, print and check what the journal of a source contains.
 //!
-//! It reads while another process may write, takes no lock and changes nothing. A journal that several pipelines follow
-//! is read once. The command needs memory for one frame and one batch, however long the journal is.
+//! These commands take no lock and change nothing, so another process may write the journal meanwhile. A journal that
+//! several pipelines follow is read once. Each command needs memory for one frame and one batch, however long the
+//! journal is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use serde::Serialize;
 
 use crate::commands::control::{self, Request};
 use crate::commands::local::Local;
-use crate::commands::shared::{Log, is_begun, is_journaled, unread};
+use crate::commands::shared::{Log, has_journal_data, is_journaled, unread};
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Fault, Result};
 use crate::journal::past::Bound as Sought;
@@ -24,7 +25,7 @@ use crate::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
 const FILL: usize = 256 << 10;
 
 /// LIMIT: how long a running process may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The contents of a journal.
 pub struct Listing {
@@ -88,7 +89,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// Returns the bound with its partition.
+    /// Converts the bound for a search in the journal. A position without a partition gets the journal's only one.
     ///
     /// # Errors
     /// Config, if the position names no partition, and the journal has several or none yet.
@@ -146,7 +147,7 @@ pub struct Range {
     pub until: Option<Bound>,
 }
 
-/// An entry of a journal that is shown.
+/// An entry that `journal show` prints.
 pub enum Entry<'a> {
     /// A change, or an item of a snapshot.
     Change(Change<'a>),
@@ -176,13 +177,13 @@ pub struct Change<'a> {
     pub body: &'a [u8],
 }
 
-/// Returns the journals of the configured pipelines, each once. `named` says that the user chose these pipelines. Then
-/// each must have a journal.
+/// Returns the journals of the configured pipelines, each once. If the user chose these pipelines (`named`), each must
+/// have a journal.
 ///
 /// # Errors
 /// Config, if a pipeline has no journal.
 pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
-    let has = |pipeline: &&Pipeline| is_journaled(pipeline) || is_begun(config, pipeline);
+    let has = |pipeline: &&Pipeline| is_journaled(pipeline) || has_journal_data(config, pipeline);
     let any = config.pipelines.iter().any(|pipeline| has(&pipeline));
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -214,7 +215,7 @@ pub async fn warn_of_unread(config: &Config) {
     for log in unread(config) {
         let local = Local::new(&config.state_dir, &log.name);
         // If a process answers, it uses the journal: its configuration has the same `state_dir`.
-        if matches!(control::ask(&local, Request::Status, PATIENCE).await, Ok(None)) {
+        if matches!(control::ask(&local, Request::Status, TIMEOUT).await, Ok(None)) {
             tracing::warn!(journal = log.name, "{}", advice(&log.folder.display().to_string()));
         }
     }
@@ -312,12 +313,12 @@ fn changes(
         let mark = mark.filter(|mark| mark.changes == index + 1);
         let position = mark.map_or_else(|| batch.position(index), |mark| mark.upto.clone());
         if snapshot.is_none() {
-            if is_behind(window.until.as_ref(), &batch.partition, &position) {
+            if is_after(window.until.as_ref(), &batch.partition, &position) {
                 return Ok(false);
             }
             window.latest = window.latest.max(row.at);
             if matches!(window.from, Some(Sought::Position(..)))
-                && !is_behind(window.from.as_ref(), &batch.partition, &position)
+                && !is_after(window.from.as_ref(), &batch.partition, &position)
             {
                 continue;
             }
@@ -345,7 +346,7 @@ fn changes(
 
 /// Returns whether a change of `partition` at the position `at` lies after a bound. Always false if the bound is a
 /// time.
-fn is_behind(bound: Option<&Sought>, partition: &PartitionId, at: &Position) -> bool {
+fn is_after(bound: Option<&Sought>, partition: &PartitionId, at: &Position) -> bool {
     matches!(bound, Some(Sought::Position(own, position)) if own == partition && at > position)
 }
 

@@ -23,9 +23,9 @@ const COMPLETE: &str = "complete";
 const DIFFERED: &str = "differed";
 
 /// Name of the file that names source and destination. It is written when both have accepted the stream.
-const MET: &str = "met";
+const SIDES: &str = "met";
 
-/// Name of the file with the name of the object up to which a listing has come.
+/// Name of the file that records the last object that a listing has processed.
 const CURSOR: &str = "cursor";
 
 /// The directory of one stream.
@@ -87,68 +87,68 @@ impl Local {
     /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
     fn write(&self, name: &str, text: &str) {
         if let Ok(mut file) = self.open(name) {
-            // Cut the file last, so that a crash never leaves it empty.
+            // Truncate the file last, so that a crash never leaves it empty.
             file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64)).unwrap_or_default();
         }
     }
 
     /// Saves the reason why the stream's process ended by itself. A process that starts saves an empty text.
-    pub fn note_end(&self, why: &str) {
+    pub fn save_end_reason(&self, why: &str) {
         self.write(ENDED, why);
     }
 
-    /// Returns the text that [`Local::note_end`] saved last. Empty if there is none.
+    /// Returns the text that [`Local::save_end_reason`] saved last. Empty if there is none.
     pub fn end(&self) -> String {
         std::fs::read_to_string(self.file(ENDED)).unwrap_or_default()
     }
 
-    /// Saves in one sentence that a comparison has found differences, or that it has found none.
-    pub fn note_differences(&self, found: Option<&str>) {
+    /// Saves a sentence about the differences that a comparison found. `None` removes the saved sentence.
+    pub fn save_differences(&self, found: Option<&str>) {
         match found {
             Some(found) => self.write(DIFFERED, found),
             None => drop(std::fs::remove_file(self.file(DIFFERED))),
         }
     }
 
-    /// Returns the sentence that [`Local::note_differences`] saved last.
+    /// Returns the sentence that [`Local::save_differences`] saved last.
     pub fn differences(&self) -> Option<String> {
         std::fs::read_to_string(self.file(DIFFERED)).ok()
     }
 
     /// Saves the time up to which the copy is complete.
-    pub fn note_complete(&self, at: Micros) {
+    pub fn save_complete(&self, at: Micros) {
         self.write(COMPLETE, &at.to_string());
     }
 
-    /// Returns the time that [`Local::note_complete`] saved last.
+    /// Returns the time that [`Local::save_complete`] saved last.
     pub fn complete(&self) -> Option<Micros> {
         std::fs::read_to_string(self.file(COMPLETE)).ok()?.parse().ok()
     }
 
-    /// Removes the time that [`Local::note_complete`] saved. Call it when the copy starts over.
+    /// Removes the time that [`Local::save_complete`] saved. Call it when the copy starts over.
     pub fn forget_complete(&self) {
-        // If this fails, the next call of `note_complete` replaces the old time.
+        // If this fails, the next call of `save_complete` replaces the old time.
         drop(std::fs::remove_file(self.file(COMPLETE)));
     }
 
-    /// Saves the name of the object up to which a listing has come. A listing that ends saves an empty text.
-    pub fn note_cursor(&self, name: &str) {
+    /// Saves the name of the last object that a listing has processed. A finished listing saves an empty text.
+    pub fn save_cursor(&self, name: &str) {
         self.write(CURSOR, name);
     }
 
-    /// Returns the name that [`Local::note_cursor`] saved last.
+    /// Returns the name that [`Local::save_cursor`] saved last.
     pub fn cursor(&self) -> String {
         std::fs::read_to_string(self.file(CURSOR)).unwrap_or_default()
     }
 
     /// Saves the names of both sides after they have accepted the stream; see [`crate::commands::route::Route::sides`].
-    pub fn note_sides(&self, sides: &str) {
-        self.write(MET, sides);
+    pub fn save_sides(&self, sides: &str) {
+        self.write(SIDES, sides);
     }
 
-    /// Returns the text that [`Local::note_sides`] saved last. Empty if there is none.
+    /// Returns the text that [`Local::save_sides`] saved last. Empty if there is none.
     pub fn sides(&self) -> String {
-        std::fs::read_to_string(self.file(MET)).unwrap_or_default()
+        std::fs::read_to_string(self.file(SIDES)).unwrap_or_default()
     }
 
     /// Locks the journal in this directory, which keeps other processes from writing it. Returns `None` if there is no

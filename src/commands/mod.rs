@@ -5,12 +5,12 @@ pub mod check;
 pub mod cluster;
 pub mod control;
 pub mod copy;
+pub mod cost;
 #[cfg(feature = "sqlite")]
 pub mod demo;
 #[cfg(feature = "sqlite")]
 pub mod drill;
 pub mod drop_slot;
-pub mod fits;
 pub mod forget;
 mod group;
 pub mod init;

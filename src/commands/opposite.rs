@@ -1,6 +1,6 @@
 //! Detects the opposite stream, which copies from a pipeline's destination into its source.
 //!
-//! Each of the two streams would take the other's writes for new changes, so rows would go round forever. A pipeline
+//! Each of the two streams would take the other's writes for new changes, so rows would loop forever. A pipeline
 //! refuses to start while the opposite stream runs. But both may start at the same time after an outage. So one of the
 //! two keeps looking for the other while it runs. Invariant: of two running streams, only one ends.
 
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::commands::route::Route;
 use crate::error::{Error, Fault, Result};
 
-/// LIMIT: how often to look for the opposite stream. Until the next look, changes may go round. Each look is one short
+/// LIMIT: how often to look for the opposite stream. Until the next check, changes may loop. Each check is one short
 /// query to the source.
 const EVERY: Duration = Duration::from_secs(10);
 
@@ -20,10 +20,10 @@ const EVERY: Duration = Duration::from_secs(10);
 /// # Errors
 /// Config, with the name of that stream.
 pub async fn refuse(route: &Route, place: &str) -> Result<()> {
-    match route.source.fed_from(place).await? {
+    match route.source.inbound_stream(place).await? {
         None => Ok(()),
         Some(stream) => Err(Error::config(format!(
-            "open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would go round \
+            "open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would loop \
              forever; are `src` and `dst` swapped? If not, stop that `run` first, then start this pipeline",
             route.stream
         ))),
@@ -33,7 +33,7 @@ pub async fn refuse(route: &Route, place: &str) -> Result<()> {
 /// Returns the identity of the destination if this pipeline has to look for the opposite stream. Of two opposite
 /// streams, the one whose source has the greater identity looks.
 async fn looks_for(route: &Route) -> Result<Option<String>> {
-    if route.source.backend != route.sink.backend || !route.source.knows_feeders() {
+    if route.source.backend != route.sink.backend || !route.source.can_find_inbound_stream() {
         return Ok(None);
     }
     let (source, sink) = (route.source.identity().await?, route.sink.identity().await?);
@@ -42,7 +42,7 @@ async fn looks_for(route: &Route) -> Result<Option<String>> {
 
 /// Waits until the opposite stream runs, and returns the error that names it. If a side does not answer, asks again.
 /// Never returns if this pipeline does not have to look.
-async fn begins(route: &Route) -> Error {
+async fn wait_for_opposite(route: &Route) -> Error {
     let place = loop {
         match looks_for(route).await {
             Ok(Some(place)) => break place,
@@ -63,7 +63,7 @@ async fn begins(route: &Route) -> Error {
 ///
 /// # Errors
 /// Those of the pipeline. Config, if the opposite stream runs.
-pub async fn unless(
+pub async fn run_unless_opposed(
     route: &Route,
     mut stop: watch::Receiver<bool>,
     halt: &watch::Sender<bool>,
@@ -74,7 +74,7 @@ pub async fn unless(
         biased;
         result = &mut run => return result,
         Ok(_) = stop.wait_for(|stop| *stop) => None,
-        error = begins(route) => Some(error),
+        error = wait_for_opposite(route) => Some(error),
     };
     halt.send_replace(true);
     let result = run.await;

@@ -116,9 +116,9 @@ pub struct Replayed {
     pub last: Option<String>,
 }
 
-/// Changes of one kind that a replay would bring to the destination.
+/// The changes that a replay would write to one table or class of items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Foreseen {
+pub struct PlannedChanges {
     /// What changes: a table, a class of Teleport items, or the first part of the keys if they have no class.
     pub what: String,
     /// Number of writes of whole rows.

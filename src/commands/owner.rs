@@ -4,7 +4,7 @@
 //! The same owner may claim its stream at once, so a restart after a crash is immediate. That is safe because only one
 //! process can be this owner at a time. On one machine, the lock ensures it. The id contains the machine's boot id, so
 //! machines that share the directory are different owners, even if locks do not work there. A second process with the
-//! same `state_dir` and name finds the lock held. It must not claim, and waits.
+//! same `state_dir` and name finds the lock held. That process waits, and must not claim the stream.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};

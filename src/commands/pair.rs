@@ -9,14 +9,14 @@ use crate::error::Result;
 use crate::model::Finding;
 
 /// LIMIT: how long both sides may take to answer. If they take longer, driftless does not compare them.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a running pipeline repeats the comparison, because clocks drift.
 const AGAIN: Duration = Duration::from_secs(3600);
 
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
 pub async fn concerns(route: &Route) -> Vec<(&'static str, Finding)> {
-    match tokio::time::timeout(PATIENCE, compared(route)).await {
+    match tokio::time::timeout(TIMEOUT, compared(route)).await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => {
             tracing::debug!(%error, "the two sides could not be compared");
@@ -35,24 +35,24 @@ async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
     Ok(facts::concerns(&source, &sink))
 }
 
-/// Logs the warnings that are not in `told` yet. Returns all warnings that were logged so far.
-pub async fn warn(route: &Route, mut told: Vec<Finding>) -> Vec<Finding> {
+/// Logs the warnings that are not in `logged` yet. Returns all warnings that were logged so far.
+pub async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
     for (side, finding) in concerns(route).await {
-        if !told.contains(&finding) {
+        if !logged.contains(&finding) {
             tracing::warn!(stream = %route.stream, side, "{}: {}", finding.what, finding.mend);
-            told.push(finding);
+            logged.push(finding);
         }
     }
-    told
+    logged
 }
 
 /// Runs `pipeline`, and logs the warnings of [`concerns`] until it ends.
-pub async fn beside<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
+pub async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
     let watch = async {
-        route.tell_unseen().await;
-        let mut told = Vec::new();
+        route.warn_of_unseen().await;
+        let mut logged = Vec::new();
         loop {
-            told = warn(route, told).await;
+            logged = warn(route, logged).await;
             tokio::time::sleep(AGAIN).await;
         }
     };

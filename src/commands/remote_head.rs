@@ -1,5 +1,5 @@
-//! Asks the running process for the source's head. Some sources tell their head only to an open stream (DynamoDB
-//! Streams).
+//! Asks the running process for the source's head. With DynamoDB Streams, only the process that reads the stream knows
+//! the head.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long to wait for a head. The running process knows the head once it has caught up. A process that is more
 /// than a day behind cannot catch up, because DynamoDB Streams keep changes for a day.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Pause before another request, after the running process went away.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A source that another process follows.
-pub(super) struct Asked {
+/// Wraps a source that another process follows, and asks that process for the head if necessary.
+pub(super) struct RemoteHead {
     /// The same source, as this process opened it.
     pub(super) inner: Arc<dyn Source>,
     /// Local state of the process that follows the source, with its control socket.
@@ -36,7 +36,7 @@ pub(super) struct Asked {
 /// has caught up. Returns `None` if no process runs.
 async fn ask(local: &Local) -> Result<Option<Value>> {
     loop {
-        match waiting("the running process to catch up with the source", control::ask(local, Request::Head, PATIENCE))
+        match waiting("the running process to catch up with the source", control::ask(local, Request::Head, TIMEOUT))
             .await
         {
             // The process went away; another one may have started.
@@ -46,7 +46,7 @@ async fn ask(local: &Local) -> Result<Option<Value>> {
     }
 }
 
-impl Source for Asked {
+impl Source for RemoteHead {
     /// Returns an empty checkpoint if neither the source nor a running process knows the head.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {

@@ -1,10 +1,9 @@
-//! Saves what a pipeline replaces when it takes over an old store: items that only that store had, or had with other
-//! contents.
+//! Saves the items that a pipeline overwrites or removes when it copies into an old store.
 //!
 //! After a failover, auth servers may have kept writing to the old store for a while. driftless cannot merge these
-//! writes into the new cluster. But an operator can look them up in the file, and enter again what matters.
+//! writes into the new cluster. But an operator can look them up in the file, and re-enter the important ones.
 //!
-//! The file is not encrypted. So it has only the keys of items that may hold credentials, not their values.
+//! The file is not encrypted. So if an item may hold credentials, the file has its key but not its value.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -67,7 +66,7 @@ impl Keep for Replaced {
     }
 }
 
-/// Returns the line of an item.
+/// Formats an item as one line of JSON.
 fn line(key: &[u8], value: &[u8]) -> String {
     let shown = String::from_utf8_lossy(key);
     let line = match std::str::from_utf8(value) {
@@ -78,7 +77,7 @@ fn line(key: &[u8], value: &[u8]) -> String {
     format!("{line}\n")
 }
 
-/// Whether the item with this key may hold credentials. An item without a known class counts as one that may.
+/// Whether the item with this key may hold credentials. True if the item's class is unknown.
 fn may_hold_credentials(key: &[u8]) -> bool {
     let Some(class) = classes::of(key).map(|known| known.class) else { return true };
     let is_plain =

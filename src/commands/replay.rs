@@ -1,15 +1,15 @@
-//! `replay`: writes a piece of the past from the journal into the destination.
+//! `replay`: writes a range of past changes from the journal into the destination.
 //!
 //! The changes pass through the configured filters. The destination must already have the state at the beginning of the
-//! piece; `replay` does not check that first. A change that does not find its row stops the replay.
+//! range; `replay` does not check that first. A change that does not find its row stops the replay.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use crate::commands::journal::{Bound, time};
-use crate::commands::outcome::{Foreseen, Replayed};
-use crate::commands::past::{Covers, Work, reach, seek, speed};
+use crate::commands::outcome::{PlannedChanges, Replayed};
+use crate::commands::past::{Coverage, Work, reach, seek, speed};
 use crate::commands::route::Route;
 use crate::commands::view::positions;
 use crate::config::{Config, Pipeline};
@@ -46,7 +46,7 @@ impl Wanted {
 /// Runs a replay. Returns `None` if told to stop before the end. The same replay then continues where it stopped.
 ///
 /// # Errors
-/// Config, if the piece cannot be replayed, or if the destination must not get it. Corrupt, if the journal is damaged,
+/// Config, if the range cannot be replayed, or if the destination must not get it. Corrupt, if the journal is damaged,
 /// or if a change does not find its row. PositionLost, if the journal has a gap.
 pub async fn replay(
     config: &Config,
@@ -70,11 +70,11 @@ pub async fn replay(
     Ok(done.then(|| replayed(pipeline, &covers, &found)))
 }
 
-/// Returns what a replay would bring, by kind of change. Touches no destination.
+/// Counts the changes that a replay would write, by table or class of items. Touches no destination.
 ///
 /// # Errors
 /// Those of [`replay`].
-pub async fn foresee(config: &Config, pipeline: &Pipeline, wanted: &Wanted) -> Result<(Replayed, Vec<Foreseen>)> {
+pub async fn dry_run(config: &Config, pipeline: &Pipeline, wanted: &Wanted) -> Result<(Replayed, Vec<PlannedChanges>)> {
     let work = Work::new(config, pipeline, "replay", wanted.force)?;
     let covers = find(&work, wanted, wanted.request()).await?;
     let (found, past, route) = open(&work, &covers, Speed::Max).await?;
@@ -93,11 +93,11 @@ pub async fn foresee(config: &Config, pipeline: &Pipeline, wanted: &Wanted) -> R
     Ok((replayed(pipeline, &covers, &found), sorts))
 }
 
-fn count(batch: &Batch, layout: Layout, sorts: &mut Vec<Foreseen>) {
+fn count(batch: &Batch, layout: Layout, sorts: &mut Vec<PlannedChanges>) {
     for row in batch.rows().filter(|row| !row.is_left_out()) {
         let what = sort(row, layout);
         let index = sorts.iter().position(|known| known.what == what).unwrap_or_else(|| {
-            sorts.push(Foreseen { what: what.into_owned(), ..Foreseen::default() });
+            sorts.push(PlannedChanges { what: what.into_owned(), ..PlannedChanges::default() });
             sorts.len() - 1
         });
         let counts = &mut sorts[index];
@@ -110,7 +110,7 @@ fn count(batch: &Batch, layout: Layout, sorts: &mut Vec<Foreseen>) {
     }
 }
 
-/// Returns the kind of a change, without anything that may be secret.
+/// Returns the table or class under which a change is counted. The name holds nothing secret.
 fn sort(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
     if layout == Layout::Raw {
         return row.table.name.trim_start_matches('!').into();
@@ -122,7 +122,7 @@ fn sort(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
     }
 }
 
-fn replayed(pipeline: &Pipeline, covers: &Covers, found: &Survey) -> Replayed {
+fn replayed(pipeline: &Pipeline, covers: &Coverage, found: &Survey) -> Replayed {
     Replayed {
         name: pipeline.name.clone(),
         from: positions(&covers.begin),
@@ -133,8 +133,8 @@ fn replayed(pipeline: &Pipeline, covers: &Covers, found: &Survey) -> Replayed {
     }
 }
 
-/// Looks through the changes to replay, and opens a route from them to the destination.
-async fn open(work: &Work<'_>, covers: &Covers, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
+/// Reads the range once to check it, and opens a route from the journal to the destination.
+async fn open(work: &Work<'_>, covers: &Coverage, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
     let span = work.span(covers);
     let past = Past::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
@@ -143,7 +143,7 @@ async fn open(work: &Work<'_>, covers: &Covers, speed: Speed) -> Result<(Survey,
 }
 
 /// Finds the start and the end of the replay in the journal as it is now.
-async fn find(work: &Work<'_>, wanted: &Wanted, request: String) -> Result<Covers> {
+async fn find(work: &Work<'_>, wanted: &Wanted, request: String) -> Result<Coverage> {
     let (from, until) = (wanted.from.clone(), wanted.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -158,7 +158,8 @@ async fn find(work: &Work<'_>, wanted: &Wanted, request: String) -> Result<Cover
         Ok((begin, end.at))
     });
     let (begin, end) = ends.await?;
-    Ok(Covers { request, snapshot: 0, whole: begin.at.clone(), begin: begin.at, frame: begin.frame, end, later: true })
+    let (whole, frame) = (begin.at.clone(), begin.frame);
+    Ok(Coverage { request, snapshot: 0, whole, begin: begin.at, frame, end, later: true })
 }
 
 /// Finds a time or position in the journal. Fails if the journal does not hold it.

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::commands::journal::{Bound, time};
 use crate::commands::outcome::Restored;
-use crate::commands::past::{Covers, Work, seek};
+use crate::commands::past::{Coverage, Work, seek};
 use crate::commands::view::positions;
 use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
@@ -81,7 +81,7 @@ pub async fn restore(
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
-async fn find(work: &Work<'_>, at: &Bound, request: String) -> Result<Covers> {
+async fn find(work: &Work<'_>, at: &Bound, request: String) -> Result<Coverage> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -94,7 +94,7 @@ async fn find(work: &Work<'_>, at: &Bound, request: String) -> Result<Covers> {
     });
     let (base, Place { at: end, goes_on: later, .. }) = found.await?;
     let (begin, whole) = (base.begin, base.whole);
-    Ok(Covers { request, snapshot: base.snapshot.id, begin, frame: base.snapshot.began, whole, end, later })
+    Ok(Coverage { request, snapshot: base.snapshot.id, begin, frame: base.snapshot.began, whole, end, later })
 }
 
 /// Returns an error that says which moments can be restored.

@@ -1,8 +1,8 @@
 //! `reverse`: writes the configuration that copies a promoted store back into the old one.
 //!
-//! Source and destination change places. The old store still holds most of the data, so the way back begins with a
-//! comparison. The whole new cluster goes back, so filters are left out. All other settings stay as they are in the
-//! file: references to secrets remain references.
+//! Source and destination are swapped. The old store still holds most of the data, so the reversed pipeline begins with
+//! a comparison. It copies the whole cluster, so it has no filters. All other settings stay as they are in the file:
+//! references to secrets remain references.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ const MAX_NAME: usize = 45;
 /// Keys of `src` that only a source can have. They move to the new `src`.
 const OF_SOURCE: [&str; 1] = ["tables"];
 
-/// Returns the configuration of the way back for the pipelines in `names`, or for all pipelines if `names` is empty.
+/// Returns the reversed configuration for the pipelines in `names`, or for all pipelines if `names` is empty.
 ///
 /// # Errors
 /// Config, if the file is invalid, if it lacks a pipeline of `names`, or if a pipeline cannot be reversed.
@@ -72,7 +72,7 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         }
         if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
             return refused(
-                "`include`, `exclude` or `drop` has kept items out of the copy, and the way back removes them from the \
+                "`include`, `exclude` or `drop` has kept items out of the copy, and reversing removes them from the \
                  old store; if you want that, reverse a file without these keys"
                     .to_owned(),
             );
@@ -80,7 +80,7 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         let is_other = |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);
         if let Some(other) = one.shares.iter().find(is_other) {
             return refused(format!(
-                "{other} has the same source, so both copies would go back into it; choose the promoted one with `-p`"
+                "{other} has the same source, so both copies would overwrite it; choose the promoted one with `-p`"
             ));
         }
     }
@@ -138,12 +138,12 @@ fn back_name(name: &str) -> Value {
     Value::Text(name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned))
 }
 
-/// Returns the settings that stay the same on the way back, one per line. `keys` are those of a pipeline, or the
-/// defaults for all pipelines.
+/// Returns the settings that a reversed pipeline keeps, one per line. `keys` are those of a pipeline, or the defaults
+/// for all pipelines.
 fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
     let stays = |name: &str| match name {
         "pipelines" | "name" | "src" | "dst" | "snapshot" | "announced_by" => false,
-        // The whole cluster goes back, and `replaced.jsonl` saves what only the old store has.
+        // The reversed pipeline copies the whole cluster, and `replaced.jsonl` saves what only the old store has.
         "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => false,
         "lanes" => !has_one_lane,
         _ => true,

@@ -31,13 +31,13 @@ pub struct Route {
     pub source: Endpoint,
     /// The destination of the changes.
     pub sink: Endpoint,
-    /// The store of the source, opened like a destination, to read whether `promote` once made it the live store.
-    /// `None` if the source is lost or a past state from a journal, or if a side is a topic.
+    /// The source, opened as a destination so that its promotion mark can be read. `None` if the source is lost or a
+    /// past state from a journal, or if a side is a topic.
     pub source_as_sink: Option<Endpoint>,
-    /// The source's rows without the stream's filter; of a topic, only the heartbeats of all partitions. `None` if the
+    /// The source's rows, unfiltered. For a topic, only the auth servers' heartbeats from all partitions. `None` if the
     /// source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
-    /// The destination's rows without the stream's filter, which hides some of them.
+    /// The destination's rows, including those that the stream's filter hides.
     pub whole_sink: Option<Arc<dyn Store>>,
     /// Whether the user lets driftless write over a live cluster.
     pub overwrites: bool,
@@ -51,7 +51,7 @@ pub struct Route {
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
-    /// The keys that the stream brings, if its siblings bring the others.
+    /// The share of the keys that this stream copies, if the pipeline has one stream per partition of a topic.
     slice: Option<Slice>,
     /// The wrapper of the source, if the pipeline copies audit events.
     audit: Option<Arc<audit::source::Edge>>,
@@ -79,12 +79,12 @@ impl Route {
     ) -> Result<Self> {
         let mut source = open(config, pipeline, Side::Source).map_err(|error| named(error, config, pipeline))?;
         if is_lost {
-            source.give_up();
+            source.mark_lost();
         }
         let followed = source.source.take().zip(source.followed.clone());
         source.source = followed.map(through).transpose()?;
         let whole_source = source.topic().map(|topic| topic.heartbeats()).or_else(|| source.store.clone());
-        // No `promote` ever marks a topic, or a source whose copy is one.
+        // If either side is a topic, `promote` never marks the source.
         let source_as_sink = (!pipeline.has_topic() && !is_lost).then(|| open_as_sink(config, pipeline)).transpose();
         let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
@@ -223,17 +223,17 @@ impl Route {
     }
 
     /// Asks both sides for their identity before anything is claimed. This finds a missing host, a refused password,
-    /// and one database under two names. A source that does not answer or refuses the login is no error if the
-    /// destination has a record of the stream: the stream waits for its source later.
+    /// and one database under two names. If the destination has a record of the stream, ignores a source that does not
+    /// answer or refuses the login: the stream waits for it later.
     ///
     /// # Errors
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
     /// that did not answer.
-    pub async fn meet(&mut self) -> Result<()> {
+    pub async fn connect(&mut self) -> Result<()> {
         self.sink.make().await?;
         let sink = self.sink.identity().await?;
         if let Some(guard) = self.guard(Arc::new(RealClock::default())) {
-            // Do not wait for a source whose cluster lives on the destination now.
+            // If the destination was promoted, fail now instead of waiting for the old source.
             guard.refuse_promoted().await?;
         }
         self.keep_lanes().await?;
@@ -273,7 +273,7 @@ impl Route {
     }
 
     /// Logs which data the copy will lack, if both sides answer.
-    pub async fn tell_unseen(&self) {
+    pub async fn warn_of_unseen(&self) {
         for unseen in self.unseen(false).await.unwrap_or_default() {
             tracing::warn!(stream = %self.stream, mend = unseen.mend, "{}", unseen.what);
         }
@@ -391,7 +391,7 @@ mod tests {
 
     struct Nothing;
 
-    impl crate::yaml::Outside for Nothing {
+    impl crate::yaml::Environment for Nothing {
         fn variable(&self, _: &str) -> Option<String> {
             None
         }

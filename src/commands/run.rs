@@ -34,16 +34,16 @@ use crate::source::{Fut, Source};
 use crate::telemetry::waits::{of_stream, waiting};
 
 /// LIMIT: pause before driftless retries a side that did not answer.
-const MEET_AGAIN: Duration = Duration::from_secs(5);
-/// LIMIT: driftless logs one of this many failed attempts to reach a side, about one a minute. An outage of a day must
-/// not fill the log.
-const TELL_EVERY: u32 = 12;
+const RECONNECT_PAUSE: Duration = Duration::from_secs(5);
+/// LIMIT: driftless logs only every nth failed attempt to reach a side, about one a minute. An outage of a day must not
+/// fill the log.
+const LOG_EVERY: u32 = 12;
 
 /// The error of a pipeline that `promote` has stopped through its control socket.
 pub(super) const PROMOTED: &str = "run: `driftless promote` has stopped this pipeline";
 
 /// How often the process saves the time up to which the copy is complete.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
+const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Opened pipelines, ready to run.
 pub struct Work {
@@ -96,8 +96,8 @@ impl Work {
         Ok(work)
     }
 
-    /// Passes the announcements of the pipeline `name` on to the pipelines that wait for them. `index` is its place in
-    /// `statuses`.
+    /// Forwards the recordings that the pipeline `name` announces to the pipelines that copy them. `index` is its index
+    /// in `statuses`.
     fn connect_announcer(&mut self, index: usize, name: &str) {
         let mut queues: Vec<Arc<Announcements>> = Vec::new();
         for (route, announcer) in &mut self.objects {
@@ -128,8 +128,8 @@ impl Work {
         self.routes.iter().map(sides).chain(self.objects.iter().map(|(route, _)| route.sides())).collect()
     }
 
-    /// Runs the pipelines until all have ended. Pipelines of objects end with the last pipeline of rows: after a
-    /// promotion the process must end, so that its supervisor learns of it.
+    /// Runs the pipelines until all have ended. Object pipelines stop when the last row pipeline ends: after a
+    /// promotion the process must exit, so that its supervisor notices.
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
@@ -162,7 +162,7 @@ impl Work {
             let work = async move {
                 let ended = Box::pin(whenever_assigned(&config, index, route, takeover, status, stop)).await;
                 if let Err(error) = &ended {
-                    local.note_end(&error.to_string());
+                    local.save_end_reason(&error.to_string());
                 }
                 (index, ended)
             };
@@ -205,7 +205,7 @@ async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop:
     let ended = of_stream(name.into(), objects::run::run(&route, announcer, stop)).await;
     ended.map_err(|error| {
         tracing::error!(stream = name, %error, "a pipeline has stopped");
-        route.local.note_end(&error.to_string());
+        route.local.save_end_reason(&error.to_string());
         route.status.update(|status| status.reason = error.to_string());
         error.during(name)
     })
@@ -223,17 +223,17 @@ async fn whenever_assigned(
     let Some(topic) = route.source.topic() else { return one(config, index, &mut route, takeover, status, stop).await };
     // Take no partition from other processes before both sides answer.
     route.local.make()?;
-    let met = meet(&mut route, &status, &stop).await;
+    let met = connect(&mut route, &status, &stop).await;
     // If another process owns this folder, the folder must keep naming the sides of that process.
     if let (Ok(Some(())), Ok(Some(_ownership))) = (&met, owner::acquire(&route.local)) {
-        route.local.note_sides(&route.sides());
+        route.local.save_sides(&route.sides());
     }
     let mut ended = met.map(drop);
-    // Join even after an error: the siblings may have joined, and must leave with this stream.
+    // Join even after an error: the streams of other slices may have joined, and must leave with this one.
     let mut member = Member::join(topic.as_ref(), &status, stop)?;
     while ended.is_ok() && member.wait().await {
         let (halt, halted) = watch::channel(false);
-        // The group has given up the previous owner, so there is no need to wait for it.
+        // The consumer group has revoked the previous owner's partition, so take over without waiting.
         ended = member.run(halt, Box::pin(one(config, index, &mut route, true, status.clone(), halted))).await;
     }
     member.leave(ended.is_err()).await;
@@ -255,29 +255,29 @@ async fn one(
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
-    route.local.note_end("");
-    if meet_unless_asked(route, &status, &stop).await.map_err(named)?.is_none() {
+    route.local.save_end_reason("");
+    if connect_unless_halted(route, &status, &stop).await.map_err(named)?.is_none() {
         return Ok(());
     }
-    route.local.note_sides(&route.sides());
+    route.local.save_sides(&route.sides());
     let (requests, mut repairs) = mpsc::channel(1);
     let control = Server::bind(&route.local)?;
     let owner = ownership.owner().clone();
     mark::end_earlier(route, &config.pipelines[index], &owner).await.map_err(named)?;
     if inspect(route).await.map_err(named)?.is_none() {
         route.local.forget_complete();
-        route.local.note_differences(None);
+        route.local.save_differences(None);
     }
     let (halt, halted) = watch::channel(false);
     let pipeline = work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;
     let (over, ended) = watch::channel(false);
     let source = Arc::clone(&pipeline.source);
     let serving = tokio::spawn(
-        control.serve(Arc::new(Answers { status: status.clone(), requests, source, halt: halt.clone() }), ended),
+        control.serve(Arc::new(RunHandler { status: status.clone(), requests, source, halt: halt.clone() }), ended),
     );
-    let running = Box::pin(pair::beside(route, Box::pin(pipeline.run(&mut repairs))));
-    let running = noting(route, &status, running);
-    let result = opposite::unless(route, stop.clone(), &halt, running).await;
+    let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
+    let running = saving_progress(route, &status, running);
+    let result = opposite::run_unless_opposed(route, stop.clone(), &halt, running).await;
     let result = match result {
         // End with an error, so that a supervisor restarts this process. If `promote` fails, the copy then stays up to
         // date.
@@ -292,16 +292,17 @@ async fn one(
 }
 
 /// Runs `pipeline`, and saves every second the time up to which the copy is complete. If the source is lost, `promote`
-/// shows that time. Also passes the lag on through a topic: a capture publishes its own, and an applier adds that.
-async fn noting<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
+/// shows that time. If the destination is a topic, publishes the lag there. If the source is a topic, adds the topic's
+/// lag to the pipeline's own.
+async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
     let (applied, filled, clock) = (route.source.topic(), route.sink.topic(), RealClock::default());
     let note = async {
         loop {
             applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(clock.wall())));
-            tokio::time::sleep(NOTE_EVERY).await;
+            tokio::time::sleep(SAVE_EVERY).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete, status.consistent) {
-                route.local.note_complete(complete);
+                route.local.save_complete(complete);
                 filled.iter().for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
             }
         }
@@ -313,22 +314,22 @@ async fn noting<T>(route: &Route, status: &Shared, pipeline: impl Future<Output 
     }
 }
 
-/// Calls [`meet`]. Ends it if `promote` asks the pipeline to stop: a lost side may never answer.
-async fn meet_unless_asked(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
+/// Calls [`connect`], but gives up if `promote` asks the pipeline to stop: a lost side may never answer.
+async fn connect_unless_halted(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
     let (halt, mut halted) = watch::channel(false);
-    let serving = Server::bind(&route.local)?.serve(Arc::new(Waits(halt)), stop.clone());
+    let serving = Server::bind(&route.local)?.serve(Arc::new(ConnectHandler(halt)), stop.clone());
     tokio::select! {
         biased;
         Ok(_) = halted.wait_for(|halt| *halt) => Err(Error::transient(PROMOTED)),
         () = serving => Ok(None),
-        met = meet(route, status, stop) => met,
+        met = connect(route, status, stop) => met,
     }
 }
 
 /// Answers requests on the control socket while the pipeline waits for its sides.
-struct Waits(watch::Sender<bool>);
+struct ConnectHandler(watch::Sender<bool>);
 
-impl Handler for Waits {
+impl Handler for ConnectHandler {
     fn handle(&self, request: Request) -> Fut<'_, Value> {
         Box::pin(async move {
             if request != Request::Stop {
@@ -343,17 +344,17 @@ impl Handler for Waits {
 /// Asks both sides for their identity. Returns `None` if told to stop before they answer. Retries a side that does not
 /// answer: a machine may start before the servers that it needs, and not every supervisor retries forever. Retries a
 /// refused login only if both sides have accepted one before. Then an operator is probably changing passwords.
-async fn meet(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
+async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
     let (mut stop, mut tried) = (stop.clone(), 0_u32);
-    let have_met = route.local.sides() == route.sides();
+    let has_connected = route.local.sides() == route.sides();
     loop {
-        let met = waiting("the source and the destination to answer", route.meet()).await;
+        let met = waiting("the source and the destination to answer", route.connect()).await;
         status.update(|status| {
             status.state = State::Stopped;
             status.reason = met.as_ref().err().map(ToString::to_string).unwrap_or_default();
         });
         let error = match met {
-            Err(error) if error.fault().passes() || (have_met && error.fault().may_pass()) => error,
+            Err(error) if error.fault().is_transient() || (has_connected && error.fault().is_recoverable()) => error,
             Err(error) => return Err(error),
             Ok(()) => {
                 if tried > 0 {
@@ -362,7 +363,7 @@ async fn meet(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) 
                 return Ok(Some(()));
             }
         };
-        if tried.is_multiple_of(TELL_EVERY) {
+        if tried.is_multiple_of(LOG_EVERY) {
             let stream = &route.stream;
             tracing::warn!(%stream, %error, "a side does not answer, or refuses driftless; retrying every few seconds");
         }
@@ -370,20 +371,20 @@ async fn meet(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) 
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return Ok(None),
-            () = tokio::time::sleep(MEET_AGAIN) => {}
+            () = tokio::time::sleep(RECONNECT_PAUSE) => {}
         }
     }
 }
 
 /// Answers requests on the control socket.
-struct Answers {
+struct RunHandler {
     status: Shared,
     requests: mpsc::Sender<RepairRequest>,
     source: Arc<dyn Source>,
     halt: watch::Sender<bool>,
 }
 
-impl Handler for Answers {
+impl Handler for RunHandler {
     fn handle(&self, request: Request) -> Fut<'_, Value> {
         Box::pin(async move {
             let value = match request {
@@ -400,7 +401,7 @@ impl Handler for Answers {
     }
 }
 
-impl Answers {
+impl RunHandler {
     async fn repair(&self) -> Result<Tally> {
         let (asked, answer) = oneshot::channel();
         let gone = || Error::transient("repair: the pipeline stopped before the repair was done; try again");

@@ -1,8 +1,8 @@
 //! Decides which pipelines share one reader of a source, and opens that reader and its journal.
 //!
-//! Of the pipelines that share a source, one is the *leader*: slot, publication and journal have its name. It is the
-//! first that has a journal, or else the first with local state, or else the first in the file. So a pipeline that you
-//! add to the file does not change the leader.
+//! Of the pipelines that share a source, one is the *leader*: slot, publication and journal have its name. The leader
+//! is the first pipeline with a journal, or else the first with local state, or else the first in the file. So a
+//! pipeline that you add to the file does not change the leader.
 //!
 //! By default, a pipeline reads through a journal if it shares its source or has several lanes, or if the source soon
 //! forgets its changes. Any other PostgreSQL source has a reader *in reserve*: the pipeline reads the source directly,
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::error::{Error, Result};
 use crate::journal::relay::{Ack, Overflow, Relay, Snapshots, Wanted};
-use crate::journal::{Disk, Folder, Key, Keys, OnDamage, Options, Outrun, Retention, check, past};
+use crate::journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 use crate::model::{Checkpoint, Finding, Level, Micros};
 use crate::source::Source;
 use crate::store::Store;
@@ -40,8 +40,8 @@ pub fn is_journaled(pipeline: &Pipeline) -> bool {
     }
 }
 
-/// Whether a pipeline reads its source through a journal, or may do so later. An unshared PostgreSQL source is read
-/// directly until it has to keep half of `max_retained` for a sink that is behind.
+/// Whether a pipeline reads its source through a journal, or may do so later. A pipeline reads an unshared PostgreSQL
+/// source directly, until the source's backlog reaches half of `max_retained`.
 pub fn is_relayed(pipeline: &Pipeline) -> bool {
     is_journaled(pipeline) || is_in_reserve(pipeline)
 }
@@ -116,8 +116,8 @@ impl Reader {
             crate::config::Ack::Journal => Ack::Journal,
         };
         let in_reserve = is_in_reserve(pipeline);
-        // A reader in reserve makes no snapshots: it takes over only for a while, and a strained source must not be
-        // read twice.
+        // A reader in reserve makes no snapshots: it takes over only for a while, and must not add load to a source
+        // that already has a backlog.
         let relay = Self::open(config, pipeline, name, ack, source, !in_reserve)?;
         let folder = config.state_dir.join(name).join(FOLDER);
         let look = move || folder.is_dir().then(|| Arc::new(Folder::at(&folder)) as Arc<dyn Disk>);
@@ -163,7 +163,7 @@ impl Reader {
             retention: Retention {
                 bytes: pipeline.journal.max_bytes,
                 age: micros(pipeline.journal.retain),
-                outrun: Outrun::All,
+                outrun: Eviction::All,
             },
             snapshots: pipeline.journal.snapshot_every.filter(|_| snapshots).map(|every| Snapshots { store, every }),
             now,
@@ -188,7 +188,7 @@ impl Reader {
     /// Writes the source's changes to the journal, until that fails or the future is dropped.
     ///
     /// # Errors
-    /// Always, because it ends only with an error.
+    /// The error that ended the capture.
     pub async fn capture(&self) -> Result<Infallible> {
         self.relay.capture().await
     }
@@ -207,7 +207,7 @@ impl Reader {
 
 /// A journal on the disk, opened for reading while another process may write it.
 pub struct Log {
-    /// The journal's name, which is the name of its leading pipeline.
+    /// The journal's name: that of the leader among the pipelines that share the source.
     pub name: String,
     /// The pipelines that read through the journal. Empty if the configuration has none of them.
     pub pipelines: Vec<String>,
@@ -310,7 +310,7 @@ fn micros(duration: std::time::Duration) -> Micros {
 }
 
 /// Whether a pipeline has a journal with content, even if it reads its source directly.
-pub fn is_begun(config: &Config, pipeline: &Pipeline) -> bool {
+pub fn has_journal_data(config: &Config, pipeline: &Pipeline) -> bool {
     pipeline.journal.enabled != Enabled::Off && holds_any(&config.state_dir.join(leader(config, pipeline)).join(FOLDER))
 }
 

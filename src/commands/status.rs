@@ -23,18 +23,18 @@ use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Position, StreamRecord, WalkId};
 
 /// LIMIT: how long a running process may take to answer. It only copies a struct.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// LIMIT: how long the source may take to answer. Operators repeat `status` during an outage, when a region may accept
-/// connections and say nothing.
-const HEAD: Duration = Duration::from_secs(5);
+/// connections but never answer.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long to watch whether an owner changes its record. A live owner does so at least every two and a half
 /// seconds.
-const REFRESH: Duration = Duration::from_millis(3_000);
-/// LIMIT: like [`REFRESH`], for commands that would harm a live owner. While the source does not answer, a live owner
-/// may leave its record unchanged for five seconds.
-pub(super) const RETRIES: Duration = Duration::from_secs(7);
-/// Pause between two looks at the record.
-const LOOK: Duration = Duration::from_millis(250);
+const OWNER_WATCH: Duration = Duration::from_millis(3_000);
+/// LIMIT: like [`OWNER_WATCH`], for commands that would harm a live owner. While the source does not answer, a live
+/// owner may leave its record unchanged for five seconds.
+pub(super) const LONG_OWNER_WATCH: Duration = Duration::from_secs(7);
+/// How often to poll the stream's record.
+const POLL: Duration = Duration::from_millis(250);
 
 /// Returns the status of every configured pipeline. If some of them cannot be read, their rows show the errors, and the
 /// result has the first one.
@@ -59,7 +59,7 @@ pub async fn status(config: &Config) -> (Views, Result<()>) {
 
 /// Returns the status that the running process reports; `None` if no process answers.
 pub(super) async fn ask(local: &Local) -> Result<Option<View>> {
-    let Ok(Some(answer)) = control::ask(local, Request::Status, PATIENCE).await else { return Ok(None) };
+    let Ok(Some(answer)) = control::ask(local, Request::Status, TIMEOUT).await else { return Ok(None) };
     let other = |_| Error::corrupt("ask the running process: it runs another version of driftless; restart it");
     serde_json::from_value(answer).map_err(other)
 }
@@ -81,9 +81,9 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(RealClock::default().wall()).as_secs_f64());
     }
     if let Some(record) = record
-        && is_moved(&route, &record, REFRESH).await?
+        && is_run_elsewhere(&route, &record, OWNER_WATCH).await?
     {
-        view.state = works_elsewhere(&record, &route.scope.extent, view.consistent).to_owned();
+        view.state = remote_state(&record, &route.scope.extent, view.consistent).to_owned();
         view.reason = format!("run by another process, {}", record.owner.0);
     }
     if let Some(found) = route.local.differences() {
@@ -102,35 +102,35 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
 pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     let source = route.source.source.as_ref();
     let source = source.ok_or_else(|| Error::bug("ask the source for its newest position: no source is open"))?;
-    let silent = |_| Error::transient(format!("no answer within {} s", HEAD.as_secs()));
-    tokio::time::timeout(HEAD, source.head()).await.map_err(silent)?
+    let silent = |_| Error::transient(format!("no answer within {} s", HEAD_TIMEOUT.as_secs()));
+    tokio::time::timeout(HEAD_TIMEOUT, source.head()).await.map_err(silent)?
 }
 
 /// Returns whether a process runs the stream, on this machine or another.
 ///
 /// # Errors
 /// When the destination does not answer.
-pub(super) async fn is_run(route: &Route) -> Result<bool> {
-    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, PATIENCE).await
+pub(super) async fn is_running(route: &Route) -> Result<bool> {
+    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, TIMEOUT).await
         && !matches!(answer["state"].as_str(), None | Some("standby" | "stopped"))
     {
         return Ok(true);
     }
     match inspect(route).await? {
-        Some(record) => is_moved(route, &record, RETRIES).await,
+        Some(record) => is_run_elsewhere(route, &record, LONG_OWNER_WATCH).await,
         None => Ok(false),
     }
 }
 
-/// Returns whether a process of another machine changes the stream's record. A process of this machine would have
-/// answered.
-pub(super) async fn is_moved(route: &Route, record: &StreamRecord, patience: Duration) -> Result<bool> {
+/// Returns whether a process of another machine changes the stream's record. Does not detect a process of this machine:
+/// ask its control socket first.
+pub(super) async fn is_run_elsewhere(route: &Route, record: &StreamRecord, patience: Duration) -> Result<bool> {
     if owner::peek(&route.local).as_ref() == Some(&record.owner) {
         return Ok(false);
     }
     let begun = Instant::now();
     while begun.elapsed() < patience {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
         if inspect(route).await?.is_some_and(|later| later.pulse() != record.pulse()) {
             return Ok(true);
         }
@@ -151,7 +151,7 @@ fn next_step(record: &StreamRecord, extent: &str) -> Plan {
     plan::plan(&lanes, extent, false, record.foreign)
 }
 
-fn works_elsewhere(record: &StreamRecord, extent: &str, covered: bool) -> &'static str {
+fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> &'static str {
     match next_step(record, extent) {
         Plan::Follow if covered => "following",
         Plan::Follow => "catching_up",

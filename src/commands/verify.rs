@@ -9,7 +9,7 @@ use crate::commands::control::{self, Request};
 use crate::commands::copy;
 use crate::commands::outcome::Verified;
 use crate::commands::owner;
-use crate::commands::remote_head::Asked;
+use crate::commands::remote_head::RemoteHead;
 use crate::commands::route::Route;
 use crate::commands::status;
 use crate::commands::view::positions;
@@ -24,9 +24,9 @@ use crate::error::{Error, Result};
 use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
-const REPAIR_PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Pause between two checks whether the destination is complete.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL: Duration = Duration::from_millis(20);
 
 /// A key in which the sides differ: its table (empty in key-value layouts), the key, and the difference.
 pub type Sample = (String, Vec<u8>, Difference);
@@ -48,8 +48,8 @@ pub async fn verify(
     let route = Route::open(config, pipeline)?;
     let mut sides = work::sides(&route, pipeline.lag_budget)?;
     let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
-    sides.source = Arc::new(Asked { inner: sides.source, local: route.local.clone(), frontier });
-    sides.live = status::is_run(&route).await?;
+    sides.source = Arc::new(RemoteHead { inner: sides.source, local: route.local.clone(), frontier });
+    sides.live = status::is_running(&route).await?;
     route.sink.measure().await?;
     let verdict = verify::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
@@ -57,7 +57,7 @@ pub async fn verify(
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
     let verified = Verified {
         name: pipeline.name.clone(),
-        equal: verdict.equal() && rows == 0 && !unseen.iter().any(|unseen| unseen.is_meant),
+        equal: verdict.equal() && rows == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
         live: verdict.live,
         compared: verdict.compared,
         missing: verdict.missing,
@@ -70,10 +70,10 @@ pub async fn verify(
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
-    // If the source is lost later, this is all that `status` and `promote` know of the damage.
+    // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
     let (at, count) = (time(sides.clock.wall()), verified.missing + verified.extra + verified.different);
     let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
-    route.local.note_differences((count > 0).then_some(&found));
+    route.local.save_differences((count > 0).then_some(&found));
     Ok((verified, verdict.samples))
 }
 
@@ -81,7 +81,7 @@ pub async fn verify(
 /// the number of repaired rows.
 async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
-    let repaired = control::ask(&route.local, Request::Repair, REPAIR_PATIENCE);
+    let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting("the running process to compare both sides and repair the copy", repaired).await? {
         let other = "ask the running process to repair: it runs another version of driftless; restart it";
         return answer["repaired"].as_u64().ok_or_else(|| Error::corrupt(other));
@@ -103,7 +103,7 @@ async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u6
     if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
-        work.settings.by_difference = true;
+        work.settings.starts_with_diff = true;
         let copied = copy::once(work, &route, pipeline).await?;
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }
@@ -120,7 +120,7 @@ async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u6
         // that record.
         let whole = async {
             while !shared.get().consistent {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL).await;
             }
         };
         tokio::select! {

@@ -154,7 +154,7 @@ pub fn reason(status: &Status) -> String {
     said.join("; ")
 }
 
-/// Returns how far a topic is behind its own source, if that is more than a capture needs under load.
+/// Returns how far a topic is behind its own source, if that is more than the usual lag of a busy capture.
 fn delayed(status: &Status) -> Option<String> {
     let seconds = status.delay.as_secs();
     (seconds >= 5 && status.silence.is_zero())
@@ -178,13 +178,13 @@ fn silence(status: &Status) -> Option<String> {
     Some(format!("{SILENT} for {} s{what}", status.silence.as_secs()))
 }
 
-/// LIMIT: lag of a copy that keeps up. Under load, some changes are always on their way.
+/// LIMIT: below this lag, a copy counts as up to date. Under load, some changes are always in flight.
 const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Returns what the copy lacks while it catches up, unless it keeps up or the status already has another reason.
 fn behind(status: &Status) -> Option<String> {
     let is_told = !status.reason.is_empty() || status.refusal.is_some() || !status.silence.is_zero();
-    // After a restart of the pipeline, a lag of zero is from before. The source may be the cause of the restart.
+    // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
     let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
     let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
     if status.state != State::CatchingUp || is_told || is_current {

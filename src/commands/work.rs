@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::model::{Layout, Owner};
 
 /// Pause between two attempts to take a lock that another process holds.
-const LOCK_LOOK: Duration = Duration::from_millis(500);
+const LOCK_POLL: Duration = Duration::from_millis(500);
 
 /// Builds a pipeline that follows the source of an opened route.
 ///
@@ -49,14 +49,14 @@ pub(super) fn pipeline(
             parallel: configured.parallel,
             force: configured.force,
             prune: configured.prune,
-            by_difference: configured.snapshot == Snapshot::Diff,
+            starts_with_diff: configured.snapshot == Snapshot::Diff,
             replace_copy: config.replace_copy,
             takeover,
         },
         source: sides.source,
         source_store: route.source.followed.clone().ok_or_else(|| missing("store of the source"))?,
         // A past state from a journal has no `whole_source`, and no identity.
-        source_place: route.whole_source.is_some().then(|| route.source.ask_identity()),
+        source_identity: route.whole_source.is_some().then(|| route.source.ask_identity()),
         sink: sides.sink,
         sink_store: route.sink.followed.clone().ok_or_else(|| missing("store of the destination"))?,
         converter: sides.converter,
@@ -78,8 +78,8 @@ fn replaced(route: &Route, configured: &Configured) -> Result<Option<Arc<dyn Kee
     Ok(Some(Arc::new(Replaced::new(&route.local, bodies(route.sink.backend)?))))
 }
 
-/// Returns both sides of an opened route, for a comparison. `patience` is how long the copy may stand still before the
-/// comparison assumes that no process runs the pipeline.
+/// Returns both sides of an opened route, for a comparison. `patience` is how long the copy may make no progress before
+/// the comparison assumes that no process runs the pipeline.
 ///
 /// # Errors
 /// Bug, if the route was opened without a source, a destination or a store.
@@ -122,7 +122,7 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<b
         tokio::select! {
             biased;
             () = stopping(&mut stop) => return Err(Error::stopped()),
-            () = tokio::time::sleep(LOCK_LOOK) => {}
+            () = tokio::time::sleep(LOCK_POLL) => {}
         }
     }
 }

@@ -19,12 +19,12 @@ pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
 use crate::error::{Error, Result};
 use crate::model::Slice;
 use crate::yaml::tree::{self, Value};
-use crate::yaml::{Context, Outside, Process, Section, expand};
+use crate::yaml::{Context, Environment, Process, Section, expand};
 
 /// The contents of a configuration file. A few fields come from the command line.
 #[derive(Debug)]
 pub struct Config {
-    /// The pipelines that copy rows. A pipeline that applies a topic is here once for each partition.
+    /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
     pub pipelines: Vec<Pipeline>,
     /// The pipelines that copy objects. Both lists together have at least one pipeline, and all names differ.
     pub object_pipelines: Vec<ObjectPipeline>,
@@ -71,7 +71,7 @@ pub fn load(path: &Path) -> Result<Config> {
     let text = expand::read_text(path)
         .map_err(|why| Error::config(format!("read configuration {}: {why}", path.display())))?;
     let mut config = parse(&path.display().to_string(), &text, &Process)?;
-    // A file from the shell (`-c <(…)`, `-c /dev/stdin`) is in no useful directory.
+    // A pipe (`-c <(…)`, `-c /dev/stdin`) has no directory to resolve `state_dir` against.
     if !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|handed| path.starts_with(handed)) {
         let beside = path.parent().unwrap_or(Path::new("")).join(&config.state_dir);
         // Keep a `state_dir` that exists only in the current directory: it may hold a journal.
@@ -84,31 +84,31 @@ pub fn load(path: &Path) -> Result<Config> {
 
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
-pub fn parse(file: &str, text: &str, outside: &dyn Outside) -> Result<Config> {
+pub fn parse(file: &str, text: &str, outside: &dyn Environment) -> Result<Config> {
     let context = Context { file, outside, notes: RefCell::default() };
     let tree = tree::parse(file, text)?;
     let top = Section::new(&context, "", &tree)?;
-    let mut whole = Whole::default();
-    whole.read(&top)?;
+    let mut collector = Collector::default();
+    collector.read(&top)?;
     match top.own("pipelines") {
-        None => whole.add(&top)?,
-        Some(list) => several(&context, &top, list, &mut whole)?,
+        None => collector.add(&top)?,
+        Some(list) => read_pipeline_list(&context, &top, list, &mut collector)?,
     }
     top.finish()?;
-    let (mut pipelines, mut object_pipelines) = (whole.pipelines, whole.object_pipelines);
-    pipeline::distinct(file, &pipelines)?;
-    pipeline::shared(&mut pipelines);
-    objects::announcers(file, &object_pipelines, &pipelines)?;
-    let memory = whole.memory.unwrap_or(256 << 20);
+    let (mut pipelines, mut object_pipelines) = (collector.pipelines, collector.object_pipelines);
+    pipeline::check_journals(file, &pipelines)?;
+    pipeline::fill_shares(&mut pipelines);
+    objects::check_announced_by(file, &object_pipelines, &pipelines)?;
+    let memory = collector.memory.unwrap_or(256 << 20);
     let share = MOST_FOR_OBJECTS.min(memory / (pipelines.len() + object_pipelines.len()) as u64);
     object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
     let config = Config {
         memory: memory - share * object_pipelines.len() as u64,
         pipelines,
         object_pipelines,
-        state_dir: whole.state_dir.unwrap_or_else(|| "driftless-state".into()),
-        is_listen_chosen: whole.listen.is_some(),
-        listen: whole.listen.unwrap_or(Some(SocketAddr::from(([127, 0, 0, 1], 9464)))),
+        state_dir: collector.state_dir.unwrap_or_else(|| "driftless-state".into()),
+        is_listen_chosen: collector.listen.is_some(),
+        listen: collector.listen.unwrap_or(Some(SocketAddr::from(([127, 0, 0, 1], 9464)))),
         notes: context.notes.into_inner(),
         overwrite_live_cluster: false,
         replace_copy: false,
@@ -123,7 +123,12 @@ pub fn parse(file: &str, text: &str, outside: &dyn Outside) -> Result<Config> {
     Ok(config)
 }
 
-fn several(context: &Context<'_>, top: &Section<'_>, list: &tree::Node, whole: &mut Whole) -> Result<()> {
+fn read_pipeline_list(
+    context: &Context<'_>,
+    top: &Section<'_>,
+    list: &tree::Node,
+    collector: &mut Collector,
+) -> Result<()> {
     let Value::List(nodes) = &list.value else {
         return Err(top.wrong("pipelines", format!("must be a list of pipelines, found {}", list.value.name())));
     };
@@ -137,17 +142,17 @@ fn several(context: &Context<'_>, top: &Section<'_>, list: &tree::Node, whole: &
     }
     for node in nodes {
         let section = Section::new(context, "pipelines", node)?.or_else(top);
-        whole.read(&section)?;
-        whole.add(&section)?;
+        collector.read(&section)?;
+        collector.add(&section)?;
         section.finish()?;
     }
     Ok(())
 }
 
-/// The pipelines, and the keys that belong to the process. Those keys may be at the top of the file or in a pipeline.
-/// There is only one process, so different values are an error.
+/// Collects the pipelines and the process-wide keys of a file. A process-wide key may be at the top of the file or in a
+/// pipeline, and must have the same value everywhere.
 #[derive(Default)]
-struct Whole {
+struct Collector {
     pipelines: Vec<Pipeline>,
     object_pipelines: Vec<ObjectPipeline>,
     state_dir: Option<PathBuf>,
@@ -155,9 +160,9 @@ struct Whole {
     listen: Option<Option<SocketAddr>>,
 }
 
-impl Whole {
+impl Collector {
     fn add(&mut self, section: &Section<'_>) -> Result<()> {
-        match objects::is_wanted(section)? {
+        match objects::has_object_side(section)? {
             true => self.object_pipelines.push(objects::read(section)?),
             false => self.pipelines.extend(pipeline::sliced(pipeline::read(section)?)),
         }
@@ -169,13 +174,18 @@ impl Whole {
         if state_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             return Err(section.wrong("state_dir", "is empty; it must be a directory"));
         }
-        agree(section, "state_dir", &mut self.state_dir, state_dir)?;
-        agree(section, "memory", &mut self.memory, section.size("memory", LEAST_MEMORY)?)?;
-        agree(section, "listen", &mut self.listen, listen(section)?)
+        merge_process_key(section, "state_dir", &mut self.state_dir, state_dir)?;
+        merge_process_key(section, "memory", &mut self.memory, section.size("memory", LEAST_MEMORY)?)?;
+        merge_process_key(section, "listen", &mut self.listen, listen(section)?)
     }
 }
 
-fn agree<T: PartialEq>(section: &Section<'_>, key: &str, all: &mut Option<T>, one: Option<T>) -> Result<()> {
+fn merge_process_key<T: PartialEq>(
+    section: &Section<'_>,
+    key: &str,
+    all: &mut Option<T>,
+    one: Option<T>,
+) -> Result<()> {
     match (&all, one) {
         (_, None) => Ok(()),
         (Some(known), Some(one)) if *known != one => Err(section

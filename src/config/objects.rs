@@ -19,7 +19,7 @@ pub struct ObjectPipeline {
     pub dst: Settings,
     /// The pipeline whose audit events announce new recordings.
     pub announced_by: Option<String>,
-    /// Time between two full listings. `None`: a time that suits the layout.
+    /// Time between two full listings. If `None`, the layout decides.
     pub list_every: Option<Duration>,
     /// Number of objects that are copied at a time.
     pub parallel: usize,
@@ -31,8 +31,8 @@ pub struct ObjectPipeline {
     pub lag_budget: Duration,
 }
 
-/// Returns whether one side of the pipeline in `section` holds objects.
-pub(super) fn is_wanted(section: &Section<'_>) -> Result<bool> {
+/// Returns whether `src` or `dst` in `section` has `type: objects`.
+pub(super) fn has_object_side(section: &Section<'_>) -> Result<bool> {
     for side in ["src", "dst"] {
         if side_type(section, side)?.as_deref() == Some(TYPE) {
             return Ok(true);
@@ -85,8 +85,8 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
     })
 }
 
-/// Fails if `announced_by` names a pipeline that copies no audit events, or that cannot read them.
-pub(super) fn announcers(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
+/// Fails unless each `announced_by` names a pipeline with `layout: audit` or `layout: audit_log`.
+pub(super) fn check_announced_by(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
     let announces = |name: &String| {
         objects.iter().any(|one| one.name == *name && one.src.layout == Layout::AuditLog)
             || others.iter().any(|one| one.name == *name && one.is_audit)

@@ -26,7 +26,7 @@ pub struct Pipeline {
     pub shares: Vec<String>,
     /// Number of concurrent requests during the first copy, at least 1.
     pub parallel: usize,
-    /// Whether a destination may hold data that this stream did not write.
+    /// Whether to accept a destination that holds data which this stream did not write.
     pub force: bool,
     /// With `force`: whether to remove items that only the destination has.
     pub prune: bool,
@@ -97,7 +97,7 @@ pub enum Snapshot {
 /// Number of lanes of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lanes {
-    /// A number that suits the two backends.
+    /// driftless chooses the number from the two backends.
     Auto,
     /// The configured number.
     Fixed(u16),
@@ -115,7 +115,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     let src = side::read(section, Side::Source)?;
     let dst = side::read(section, Side::Sink)?;
     let name = read_name(section, || default_name(&*src, &*dst))?;
-    together(section, &*src, &*dst)?;
+    check_sides(section, &*src, &*dst)?;
     let (lanes, journal) = (lanes(section)?, journal(section, &*src)?);
     if let (Lanes::Fixed(2..), Some(why)) = (lanes, one_lane(&*src, &journal)) {
         return Err(section.wrong("lanes", why));
@@ -132,8 +132,8 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     Ok(Pipeline {
         name,
         parallel: usize::try_from(parallel).expect("a number from 1 to 1024 fits"),
-        force: section.truth("force")?.unwrap_or(false),
-        prune: section.truth("prune")?.unwrap_or(false),
+        force: section.boolean("force")?.unwrap_or(false),
+        prune: section.boolean("prune")?.unwrap_or(false),
         snapshot: section
             .choice("snapshot", &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)])?
             .unwrap_or(Snapshot::Copy),
@@ -174,7 +174,8 @@ fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
 }
 
 impl Pipeline {
-    /// Returns whether the pipeline has the default name. Other files with the same `state_dir` may have it, too.
+    /// Returns whether the pipeline has the default name. Another configuration with the same `state_dir` may use that
+    /// name, too.
     pub fn has_default_name(&self) -> bool {
         Slice::pipeline(&self.name) == default_name(&*self.src, &*self.dst)
     }
@@ -197,7 +198,7 @@ fn valid_name(name: &str) -> Result<(), String> {
     ))
 }
 
-fn together(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Result<()> {
+fn check_sides(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Result<()> {
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
@@ -223,12 +224,12 @@ fn together(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Re
 
 fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
     // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
-    let is_dear = src.traits().is_billed && src.layout() == Layout::Raw;
+    let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
     let mut journal = Journal {
         enabled: Enabled::Auto,
         max_bytes: 50 << 30,
         retain: Duration::from_secs(86_400),
-        snapshot_every: (!is_dear).then_some(Duration::from_secs(86_400)),
+        snapshot_every: (!is_expensive).then_some(Duration::from_secs(86_400)),
         ack: Ack::Sink,
         key: None,
         old_keys: Vec::new(),
@@ -247,7 +248,7 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
         Some(_) => keys.duration("snapshot_every")?.filter(|every| !every.is_zero()),
     };
     journal.ack = keys.choice("ack", &[("sink", Ack::Sink), ("journal", Ack::Journal)])?.unwrap_or(Ack::Sink);
-    // Drop the `${…}` reference that the key came from, so that `distinct` compares only the keys.
+    // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
     journal.key = keys.text("key")?.map(|key| Secret::new(key, None));
     let old = keys.texts("old_keys")?.unwrap_or_default();
     journal.old_keys = old.into_iter().map(|key| Secret::new(key, None)).collect();
@@ -267,9 +268,9 @@ fn manage(section: &Section<'_>) -> Result<Manage> {
     let Some(keys) = section.section("manage")? else {
         return Ok(manage);
     };
-    manage.slot = keys.truth("slot")?.unwrap_or(manage.slot);
-    manage.publication = keys.truth("publication")?.unwrap_or(manage.publication);
-    manage.stream = keys.truth("stream")?.unwrap_or(manage.stream);
+    manage.slot = keys.boolean("slot")?.unwrap_or(manage.slot);
+    manage.publication = keys.boolean("publication")?.unwrap_or(manage.publication);
+    manage.stream = keys.boolean("stream")?.unwrap_or(manage.stream);
     keys.finish()?;
     Ok(manage)
 }
@@ -295,7 +296,7 @@ fn lanes(section: &Section<'_>) -> Result<Lanes> {
 }
 
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
-pub(super) fn shared(pipelines: &mut [Pipeline]) {
+pub(super) fn fill_shares(pipelines: &mut [Pipeline]) {
     let shares = |pipeline: &Pipeline| {
         let mates = pipelines.iter().filter(|other| other.src.equals(&*pipeline.src));
         mates.map(|mate| mate.name.clone()).collect::<Vec<_>>()
@@ -307,7 +308,7 @@ pub(super) fn shared(pipelines: &mut [Pipeline]) {
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.
-pub(super) fn distinct(file: &str, pipelines: &[Pipeline]) -> Result<()> {
+pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         if let Some(earlier) =
             pipelines[..i].iter().find(|one| one.src.equals(&*later.src) && one.journal != later.journal)

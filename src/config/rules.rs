@@ -32,19 +32,19 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
     for entry in section.sections("rename")?.unwrap_or_default() {
         let from = entry.required("from", "the prefix at the source")?;
         rules.rename.push(Rename { from, to: entry.required("to", "the prefix at the destination")? });
-        agree(section, &entry, &rules)?;
+        check_newest_rule(section, &entry, &rules)?;
         entry.finish()?;
     }
     for entry in section.sections("replace")?.unwrap_or_default() {
         rules.replace.push(replace(&entry)?);
-        agree(section, &entry, &rules)?;
+        check_newest_rule(section, &entry, &rules)?;
         entry.finish()?;
     }
     Ok(rules)
 }
 
 /// Fails if the newest rule contradicts an earlier one. The error names the line of `entry`, which has the newest rule.
-fn agree(section: &Section<'_>, entry: &Section<'_>, rules: &Rules) -> Result<()> {
+fn check_newest_rule(section: &Section<'_>, entry: &Section<'_>, rules: &Rules) -> Result<()> {
     rules.check().map_err(|(key, what)| section.context.error(entry.line, format!("`{key}` {what}")))
 }
 
@@ -67,11 +67,11 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
     let prefix = entry.required("prefix", "the beginning of keys at the source")?;
     let path = match entry.texts("field")? {
         None => None,
-        // Only names in a list may contain dots. In a plain text, a dot separates two names.
+        // In a list, each entry is one field name, even with dots. In a single text, dots separate the names.
         Some(names) if entry.is_list("field") => Some(names),
         Some(names) => Some(names.iter().flat_map(|name| name.split('.')).map(str::to_owned).collect::<Vec<_>>()),
     };
-    let removed = entry.truth("remove")?.unwrap_or(false);
+    let removed = entry.boolean("remove")?.unwrap_or(false);
     let with = match (path, entry.scalar("value")?, removed) {
         (_, Some(_), true) => return Err(entry.wrong("remove", "cannot be combined with `value`; use one of the two")),
         (_, None, false) => {

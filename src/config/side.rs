@@ -1,11 +1,11 @@
 //! Reads `src` and `dst`: which backend a side has. The backend itself reads the other keys.
 //!
-//! Some types are known, but not supported yet. Their keys are checked, then the type is refused.
+//! For a type that is known but not supported, this file checks the keys and then refuses the type.
 
 use std::sync::Arc;
 
 use crate::backends::endpoint::{Settings, Side};
-use crate::backends::{ALL, IS_WHOLE};
+use crate::backends::{ALL, HAS_ALL_BACKENDS};
 use crate::error::Result;
 use crate::yaml::Section;
 
@@ -21,15 +21,15 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side) -> Result<Arc<dyn Setting
     };
     let keys = Section::new(pipeline.context, name, node)?;
     let wanted = keys.required("type", &types())?;
-    // Teleport has these next to the storage keys, so a copied section may contain them.
+    // Teleport's `storage:` section also has these keys, and users may copy that section whole.
     keys.accept(&["audit_events_uri", "audit_sessions_uri", "audit_retention_period"]);
     let is_wanted = |name: &str| name == wanted;
     if let Some(backend) = ALL.iter().find(|one| is_wanted(one.backend.0) || one.aliases.iter().copied().any(is_wanted))
     {
         return (backend.read)(keys, side);
     }
-    let Some((_, known)) = LATER.iter().find(|(name, _)| is_wanted(name)) else {
-        let lacking = if IS_WHOLE { "" } else { "; this build of driftless lacks some backends" };
+    let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| is_wanted(name)) else {
+        let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
         let what = format!("is not a type of store that driftless knows; it must be {}{lacking}", types());
         return Err(keys.wrong("type", what));
     };
@@ -50,7 +50,7 @@ fn types() -> String {
 }
 
 /// Types that driftless knows and refuses, with their keys.
-const LATER: &[(&str, &[&str])] = &[
+const UNSUPPORTED: &[(&str, &[&str])] = &[
     (
         "firestore",
         &[

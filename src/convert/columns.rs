@@ -72,7 +72,7 @@ pub trait Columns: Send + Sync {
     /// Returns the values of all columns of the put `row`.
     fn values(&self, row: Row<'_>) -> Result<Vec<Value>>;
 
-    /// Fills the holes of `patch`, see [`super::Converter::fill`].
+    /// Completes `patch` with the parts that it omits, taken from `older`; see [`super::Converter::fill`].
     fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool>;
 }
 
@@ -81,8 +81,8 @@ pub fn bytes(bytes: &[u8]) -> Value {
     STANDARD.encode_to_string(bytes).into()
 }
 
-/// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 become `base64:` and their base64. So does
-/// a text with this beginning, which keeps different bytes apart.
+/// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 become `base64:` and their base64. Text
+/// that begins with `base64:` is encoded too, so that different bytes never give the same value.
 pub fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with("base64:") => text.into(),

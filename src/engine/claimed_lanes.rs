@@ -36,10 +36,10 @@ use crate::telemetry::waits::waiting;
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
 /// How long the session waits for another change if the source no longer answers requests for its head.
-const STILL: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
-pub(crate) const PREPARE: &str = "the destination to make its tables";
+pub(crate) const PREPARE: &str = "the destination to create its tables";
 pub(crate) const SETTLE: &str = "the destination to build keys and indexes";
 
 /// State that the phases of a session share.
@@ -68,17 +68,17 @@ pub(crate) struct ClaimedLanes<'a> {
 /// The reason why a wait of the session has ended.
 pub(crate) enum Event<T> {
     /// The awaited result has arrived.
-    Came(T),
+    Ready(T),
     /// The frontier may have moved, or a tick is due.
-    Look,
+    Poll,
     /// The pipeline has to stop.
     Stop,
 }
 
 impl<'a> ClaimedLanes<'a> {
-    /// Ends the lanes and waits until they have ended. The next session claims the same lanes, so none may still be
-    /// retrying. `result` is the result of the session. If the session failed only because a lane was gone, returns
-    /// that lane's own error instead.
+    /// Stops the lanes and waits for them, so that none still retries when the next session claims it. Returns
+    /// `result`, the result of the session. If the session failed only because a lane had ended, returns that lane's
+    /// error instead.
     pub(crate) async fn ended<T>(&mut self, result: Result<T>) -> Result<T> {
         self.signals.end();
         self.dispatcher.close();
@@ -120,7 +120,7 @@ impl<'a> ClaimedLanes<'a> {
             guard.refuse_promoted().await?;
         }
         let mut checkpoints: Vec<_> = claimed.iter().map(|(record, _)| record.checkpoint.clone()).collect();
-        let ended = EndedPartitions::found(&mut checkpoints);
+        let ended = EndedPartitions::recover(&mut checkpoints);
         let epoch = claimed.iter().map(|(record, _)| record.epoch).max().unwrap_or(0);
         report::claimed(settings.stream.as_str(), epoch);
         let before = record.iter().flat_map(|record| &record.lanes).map(|lane| lane.epoch).max();
@@ -210,7 +210,7 @@ impl<'a> ClaimedLanes<'a> {
                 biased;
                 ended = self.lanes.next() => return Err(lane_ended(ended)),
                 live = self.watch.alarm() => return Err(live),
-                head = answer(&mut self.head) => self.heard(head)?,
+                head = answer(&mut self.head) => self.on_head(head)?,
                 () = self.signals.progress.notified() => {}
                 () = self.pipeline.clock.sleep(pause) => {}
             }
@@ -226,13 +226,13 @@ impl<'a> ClaimedLanes<'a> {
             ended = self.lanes.next() => Err(lane_ended(ended)),
             live = self.watch.alarm() => Err(live),
             () = stopping(&pipeline.stop) => Ok(Event::Stop),
-            came = other => Ok(Event::Came(came?)),
+            came = other => Ok(Event::Ready(came?)),
             head = answer(&mut self.head) => {
-                self.heard(head)?;
-                Ok(Event::Look)
+                self.on_head(head)?;
+                Ok(Event::Poll)
             }
-            () = self.signals.progress.notified() => Ok(Event::Look),
-            () = pipeline.clock.sleep(pause) => Ok(Event::Look),
+            () = self.signals.progress.notified() => Ok(Event::Poll),
+            () = pipeline.clock.sleep(pause) => Ok(Event::Poll),
         }
     }
 
@@ -249,7 +249,7 @@ impl<'a> ClaimedLanes<'a> {
             self.newest = (last, now);
         }
         if self.head.is_none() {
-            self.ended.ask(self.dispatcher.frontier().checkpoint());
+            self.ended.on_head_request(self.dispatcher.frontier().checkpoint());
             self.head = Some((now, pipeline.source.head()));
         }
         self.publish(now);
@@ -264,12 +264,13 @@ impl<'a> ClaimedLanes<'a> {
         let complete =
             self.pipeline.status.lag().age(now).map(|age| self.pipeline.clock.wall() - age.as_micros() as Micros);
         let (silence, passed) = (self.pipeline.status.lag().silence(now), frontier.has_passed(self.newest.0));
-        // A journal opens even if its source is lost. So after a silence, only a change shows that more may arrive.
+        // A journal opens even if its source is unreachable. So after a silence, expect more changes only if some have
+        // arrived.
         let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
         let drained = if may_arrive { !self.is_busy() } else { passed };
         let status = self.pipeline.status.update(|status| {
-            (status.drained, status.unheard) = (drained, drained || !may_arrive);
-            status.silence = if status.unheard { silence } else { Duration::ZERO };
+            (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
+            status.silence = if status.counts_silence { silence } else { Duration::ZERO };
             status.changes = changes;
             status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
             status.concern = self.pipeline.source.concern();
@@ -281,12 +282,12 @@ impl<'a> ClaimedLanes<'a> {
         report::status(&self.gauges, &status);
     }
 
-    /// Handles the source's answer to a request for its head. If the source does not answer, the session fails, but not
-    /// before it has finished the changes that still arrive or are in flight to the sink.
-    fn heard(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
+    /// Handles the result of a request for the source's head. If the source did not answer, fails the session, but only
+    /// after changes have stopped arriving and all are durable in the sink.
+    fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
         self.head = None;
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
-        self.ended.heard(&head);
+        self.ended.on_head(&head);
         let now = self.pipeline.clock.now();
         let away = self.pipeline.status.lag().silence(now);
         if !away.is_zero() {
@@ -305,7 +306,7 @@ impl<'a> ClaimedLanes<'a> {
     /// while the session still has work to finish.
     pub(crate) fn unless_busy<T>(&self, answer: Result<T>) -> Result<Option<T>> {
         match answer {
-            Err(error) if error.fault().may_pass() && self.is_busy() => Ok(None),
+            Err(error) if error.fault().is_recoverable() && self.is_busy() => Ok(None),
             answer => answer.map(Some),
         }
     }
@@ -318,7 +319,7 @@ impl<'a> ClaimedLanes<'a> {
 
     fn is_busy(&self) -> bool {
         let (last, since) = self.newest;
-        !self.dispatcher.frontier().has_passed(last) || self.pipeline.clock.now() < since + STILL
+        !self.dispatcher.frontier().has_passed(last) || self.pipeline.clock.now() < since + IDLE_TIMEOUT
     }
 
     /// Publishes a new state and the reason for it.

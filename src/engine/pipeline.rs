@@ -15,7 +15,7 @@ use crate::engine::status::Shared;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Owner, Scope, StreamId, StreamRecord};
 use crate::sink::Sink;
-use crate::source::{AskPlace, Source};
+use crate::source::{AskIdentity, Source};
 use crate::store::Store;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
@@ -42,7 +42,7 @@ pub struct Settings {
     /// Whether the destination already holds an older state of the source, copied by other means. Then the first copy
     /// writes or removes only the differences. With `force` the destination may also hold keys that do not belong to
     /// the stream.
-    pub by_difference: bool,
+    pub starts_with_diff: bool,
     /// Whether to replace the copy even if it came from another source, or if the source is empty now. Applies until
     /// the copy is consistent. After a later gap, the operator must set it again.
     pub replace_copy: bool,
@@ -68,17 +68,17 @@ pub struct Pipeline {
     /// Current rows of the source.
     pub source_store: Arc<dyn Store>,
     /// Asks the source for its identity. `None` if the source is a past state from a journal, which has no identity.
-    pub source_place: Option<AskPlace>,
+    pub source_identity: Option<AskIdentity>,
     /// Destination of the changes.
     pub sink: Arc<dyn Sink>,
     /// Current rows of the sink.
     pub sink_store: Arc<dyn Store>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
-    /// Stops the pipeline before it writes over a running cluster. `None` if there can be no cluster, or if the user
-    /// lets driftless write over one.
+    /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
+    /// if the user allows such writes.
     pub guard: Option<Arc<Guard>>,
-    /// Saves what a comparison replaces. `None` if the sink holds no older state of a cluster.
+    /// Saves the rows that a comparison overwrites or removes. `None` if the sink holds no older state of a cluster.
     pub replaced: Option<Arc<dyn Keep>>,
     /// The clock.
     pub clock: Arc<dyn Clock>,
@@ -104,7 +104,7 @@ impl Pipeline {
         let Some(record) = record else { return scope.lanes };
         let lanes: Vec<_> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
         let may_move = *takeover && record.owner != *owner;
-        if may_move || !plan::may_divide(&lanes) { record.scope.lanes } else { scope.lanes }
+        if may_move || !plan::may_change_lane_count(&lanes) { record.scope.lanes } else { scope.lanes }
     }
 
     /// Returns whether the pipeline was told to stop.
@@ -112,8 +112,7 @@ impl Pipeline {
         *self.stop.borrow()
     }
 
-    /// Does work that may take long and can be dropped at any moment. Returns [`Fault::Stopped`] if the pipeline is
-    /// told to stop first.
+    /// Runs `work`, which must be cancel-safe. Returns [`Fault::Stopped`] if the pipeline is told to stop first.
     pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;

@@ -46,28 +46,28 @@ pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
     StreamMark::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
 
-/// Returns whether the lanes have a mark for the keys that a finished `clone` of this scope left in the sink.
-pub fn remembers_keys(lanes: &[Checkpoint], extent: &str) -> bool {
+/// Returns whether the lanes have the mark of [`cloned`] for this scope, with any digest of keys.
+pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
     marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Cloned(keys) if keys.starts_with(&scope)))
 }
 
 /// Returns the mark for the identity of the copied source.
-pub fn source(place: &str) -> PartitionId {
-    StreamMark::Source(&hashed(place)).id()
+pub fn source(identity: &str) -> PartitionId {
+    StreamMark::Source(&hashed(identity)).id()
 }
 
-/// Returns whether the copy may come from the source with the identity `place`. Earlier releases wrote no mark, but the
-/// partitions of some sources begin with the identity.
-pub fn may_come_from(lanes: &[Checkpoint], place: &str) -> bool {
+/// Returns whether the copy may come from the source with this `identity`. Earlier releases did not record the
+/// identity. Then the partition names decide, because with some sources they begin with the identity.
+pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
-        return lanes.iter().any(|lane| lane.names(&source(place)));
+        return lanes.iter().any(|lane| lane.names(&source(identity)));
     }
     let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition.as_str()));
     let family = |name: &str| name.split_once('/').map(|(family, _)| family.to_owned());
-    let Some(own) = family(place) else { return true };
+    let Some(own) = family(identity) else { return true };
     let mut partitions = names.filter(|name| family(name).as_ref() == Some(&own)).peekable();
-    let is_there = |name: &str| place.starts_with(name) || name.starts_with(&format!("{place}/"));
+    let is_there = |name: &str| identity.starts_with(name) || name.starts_with(&format!("{identity}/"));
     partitions.peek().is_none() || partitions.any(is_there)
 }
 
@@ -102,9 +102,8 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
 }
 
 /// Returns whether the number of lanes may change. All new lanes start at the position of the slowest old lane. So keys
-/// of the faster lanes return to older values for a while, which must not happen in a sink that has already been
-/// consistent.
-pub fn may_divide(lanes: &[Checkpoint]) -> bool {
+/// of the faster lanes return to older values for a while. That must not happen once the sink has been consistent.
+pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
     let drained = lanes.windows(2).all(|pair| pair[0].tail() == pair[1].tail());
     drained || !was_consistent(lanes)
 }
@@ -184,16 +183,16 @@ mod tests {
 
     #[test]
     fn lane_count_of_a_consistent_sink_changes_only_when_drained() {
-        let at = |place: &str, more: &[(&str, Position)]| {
-            let mut lane = scoped(&[("!snapshot/1", Position::End), ("p", Position::at(place))]);
+        let at = |position: &str, more: &[(&str, Position)]| {
+            let mut lane = scoped(&[("!snapshot/1", Position::End), ("p", Position::at(position))]);
             lane.merge(&self::lane(more));
             lane
         };
         let settled = [("!settled/1", Position::End)];
-        assert!(may_divide(&[at("2", &settled), at("2", &settled)]), "all lanes were drained");
-        assert!(!may_divide(&[at("2", &settled), at("1", &settled)]));
-        assert!(may_divide(&[at("2", &settled), at("1", &[])]), "the copy was never consistent");
-        assert!(may_divide(&[at("2", &settled)]) && may_divide(&[]));
+        assert!(may_change_lane_count(&[at("2", &settled), at("2", &settled)]), "all lanes were drained");
+        assert!(!may_change_lane_count(&[at("2", &settled), at("1", &settled)]));
+        assert!(may_change_lane_count(&[at("2", &settled), at("1", &[])]), "the copy was never consistent");
+        assert!(may_change_lane_count(&[at("2", &settled)]) && may_change_lane_count(&[]));
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl LaneReport {
             self.bytes.increment(commit.changes.bytes() as u64);
         }
         if self.no_longer_refused() {
-            tracing::info!(stream = self.stream, lane = self.lane, "the destination takes commits again");
+            tracing::info!(stream = self.stream, lane = self.lane, "the destination accepts commits again");
         }
         let (stream, lane, number, changes) = (self.stream.as_str(), self.lane, commit.number, commit.changes.len());
         // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
@@ -77,13 +77,13 @@ impl LaneReport {
             let (label, what, count) = match why {
                 LeftOut::Empty => ("empty", "the destination cannot hold an empty value", &mut self.empty),
                 LeftOut::TooLarge => ("too_large", "it is larger than the destination takes", &mut self.too_large),
-                LeftOut::Malformed => ("malformed", "it is no valid audit event", &mut self.malformed),
+                LeftOut::Malformed => ("malformed", "it is not a valid audit event", &mut self.malformed),
             };
             // Log only the first item without a value, because a cluster may have many.
-            let is_told = *count == 0 || (*why != LeftOut::Empty && is_named(*count));
+            let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
             *count = count.saturating_add(1);
             self.status.update(|status| status.left_out += 1);
-            telemetry::unstorable(&self.stream, label, (item, what), is_told);
+            telemetry::unstorable(&self.stream, label, (item, what), is_logged);
         }
     }
 
@@ -102,7 +102,7 @@ impl LaneReport {
         self.retries.increment(1);
         self.is_refused = true;
         self.status.update(|status| status.refusal = Some(format!("the destination did not take a commit: {error}")));
-        if is_named(attempt) {
+        if should_log(attempt) {
             tracing::warn!(
                 stream = self.stream, lane = self.lane, attempt, ?pause, %error,
                 "the destination did not take a commit; retrying"
@@ -136,13 +136,13 @@ impl Drop for LaneReport {
 
 /// Decides whether to log a failure, from the number of failures so far. The source or the destination may be
 /// unreachable for an hour, which must not fill the log. So the first failures are logged, then one a minute.
-fn is_named(failures: u32) -> bool {
+fn should_log(failures: u32) -> bool {
     failures <= 3 || failures.is_multiple_of(12)
 }
 
 /// Reports that a session has failed, and that the next one starts after `pause`.
 pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration) {
-    if is_named(failures) {
+    if should_log(failures) {
         tracing::warn!(
             stream, ?pause, %error,
             "the pipeline was interrupted; starting again from the destination's checkpoint"
@@ -153,7 +153,7 @@ pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration
 /// Reports that a pipeline could not list or copy objects, and retries.
 pub fn objects_failed(stream: &str, error: &Error, failures: u32) {
     counter!(names::RETRIES, "stream" => stream.to_owned()).increment(1);
-    if is_named(failures) {
+    if should_log(failures) {
         tracing::warn!(stream, %error, "objects could not be copied; retrying");
     }
 }
@@ -186,8 +186,8 @@ pub fn compared(stream: &str, tally: &Tally) {
     tracing::info!(stream, compared, missing, different, extra, kept, "compared both sides and corrected the copy");
 }
 
-/// Warns that a resync has kept rows that only the sink has. They may belong to others, or the source may have removed
-/// them during the gap.
+/// Warns that a resync has kept rows that only the sink has. Another program may own them, or the source may have
+/// removed them during the gap.
 pub fn kept(stream: &str, kept: u64) {
     if kept > 0 {
         tracing::warn!(
@@ -199,7 +199,7 @@ pub fn kept(stream: &str, kept: u64) {
     }
 }
 
-/// Warns that `force` allows the stream to write over data of others in the destination.
+/// Warns that `force` allows the stream to overwrite data in the destination that it did not write.
 pub fn written_over(stream: &str) {
     tracing::warn!(
         stream,

@@ -18,13 +18,13 @@ pub enum Reaction {
     Stop,
 }
 
-/// LIMIT: the longest pause between two tries. A sink that returns is noticed within this time. A sink that is down for
-/// a day gets one connection attempt every five seconds.
+/// LIMIT: the longest pause between two attempts. driftless notices within this time that a sink is back. A sink that
+/// is down for a day gets one connection attempt every five seconds.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// LIMIT: how long a stopping process keeps trying a sink that refuses commits. An election or a server restart takes
 /// less. Process supervisors wait longer before they kill a process. Giving up loses no data.
-pub const LAST_TRIES: Duration = Duration::from_secs(10);
+pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns the pause before retry number `attempt` (from 0): 50 ms, doubled each time, at most [`PAUSE_MAX`].
 pub fn pause(attempt: u32) -> Duration {

@@ -22,8 +22,8 @@ use crate::error::{Fault, Result};
 use crate::model::{Checkpoint, Position, StreamRecord, Table, WalkId};
 use crate::telemetry::waits::waiting;
 
-/// LIMIT: ranges into which the rows of a store are divided. Each range is an entry in every lane's checkpoint until
-/// all are copied.
+/// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
+/// copied.
 const RANGES_MAX: usize = 64;
 
 /// Runs one session. `record` is the sink's record of the stream. `gap` tells the next session about a position that
@@ -39,21 +39,21 @@ pub(crate) async fn run(
     // Publish what the copy holds now: the source may be unreachable for a long time.
     claimed.publish(pipeline.clock.now());
     let reached = Checkpoint::meet(&lanes).tail();
-    let gap_here = gap.take().filter(|gap| gap.at == reached).or_else(|| Gap::with_the_data(&lanes));
+    let gap_here = gap.take().filter(|gap| gap.at == reached).or_else(|| Gap::of_lost_data(&lanes));
     if let Some(gap) = &gap_here {
         claimed.gap(gap);
     }
-    let result = go(&mut claimed, &lanes, gap_here.is_some(), repairs, made_progress).await;
+    let result = run_phases(&mut claimed, &lanes, gap_here.is_some(), repairs, made_progress).await;
     let result = claimed.ended(result).await;
     if let Err(error) = &result {
         claimed.dispatcher.advance();
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let at = frontier.tail();
         *gap = match (error.fault(), gap_here) {
-            (Fault::PositionLost, _) => Some(Gap { at, why: error.to_string(), told: false }),
+            (Fault::PositionLost, _) => Some(Gap { at, why: error.to_string(), reported: false }),
             // This session has made no new pin, so the gap that it began with remains.
             (_, Some(gap)) if plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes) => {
-                Some(Gap { at, told: true, ..gap })
+                Some(Gap { at, reported: true, ..gap })
             }
             _ => None,
         };
@@ -61,7 +61,7 @@ pub(crate) async fn run(
     result
 }
 
-async fn go(
+async fn run_phases(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
     has_gap: bool,
@@ -69,7 +69,7 @@ async fn go(
     made_progress: &mut bool,
 ) -> Result<()> {
     let pipeline = claimed.pipeline;
-    if let Some(step) = claimed.ended.again() {
+    if let Some(step) = claimed.ended.recovery_step() {
         let seq = claimed.dispatcher.mark(&step.forget, &step.upto)?;
         claimed.passed(seq).await?;
     }
@@ -83,17 +83,17 @@ async fn go(
     if matches!(plan, Plan::Pin { generation: 1, .. }) {
         pipeline.unless_stopped(pipeline.source_store.begin()).await?;
     }
-    if preflight::makes_alike(&plan, claimed.foreign) {
-        preflight::refuse_stranger(pipeline).await?;
+    if preflight::needs_source_check(&plan, claimed.foreign) {
+        preflight::refuse_empty_or_other_source(pipeline).await?;
         // Do not refuse a requested repair: it is meant to remove items that only the copy has.
         if repairs.is_empty() {
-            copy_once::refuse_changes(claimed, lanes, false).await?;
+            copy_once::refuse_added_items(claimed, lanes, false).await?;
         }
     }
     let mut tables = match waiting(TABLES, pipeline.source_store.tables()).await {
         // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
         // keys.
-        Err(error) if error.fault().may_pass() && was_consistent => Vec::new(),
+        Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
         tables => tables?,
     };
     if !matches!(plan, Plan::Pin { .. }) {
@@ -150,7 +150,7 @@ async fn pin(
     upto.extend(preflight::mark(pipeline).await?);
     upto.extend(pin.iter().map(|(partition, position)| (partition.clone(), position.clone())));
     // A resync scans each table in one piece, because finding split points may take a thousand requests.
-    // With four times as many ranges as are read at once, the finished ones soon tell how long the copy takes.
+    // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
     let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
     for range in pipeline.source_store.ranges(count).await? {
         upto.push((walk.range(&range.name), Position::Start));

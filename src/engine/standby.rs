@@ -11,7 +11,7 @@ use crate::model::{Owner, Pulse, StreamRecord};
 
 /// LIMIT: how long a record must not change before another process may claim the stream. This is five missed commits,
 /// or four missed heartbeats.
-pub const STILL: Duration = Duration::from_secs(10);
+pub const TAKEOVER_AFTER: Duration = Duration::from_secs(10);
 
 /// Watches the sink's record of one stream.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Standby {
         }
         let pulse = record.pulse();
         match &self.seen {
-            Some((seen, since)) if *seen == pulse => now.saturating_sub(*since) >= STILL,
+            Some((seen, since)) if *seen == pulse => now.saturating_sub(*since) >= TAKEOVER_AFTER,
             _ => {
                 self.seen = Some((pulse, now));
                 false

@@ -71,14 +71,14 @@ pub struct Status {
     pub consistent: bool,
     /// Whether the sink has been consistent at least once since the start.
     pub is_settled: bool,
-    /// Age of the oldest head of the source that the frontier does not cover. Zero if the frontier covers the newest
+    /// Age of the oldest head of the source that the lanes have not reached yet. Zero if they have reached the newest
     /// head; `None` before the first head.
     pub lag: Option<Duration>,
     /// How far the source itself is behind the store that it was captured from. `lag` and `complete` include it.
     pub delay: Duration,
     /// Whether another process of a consumer group runs the stream. That is normal, so this process stays ready.
     pub is_elsewhere: bool,
-    /// The sink has everything that the source had at this time. `None` until the frontier covers a head.
+    /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
     /// newest head, so that the number of missing changes is unknown.
@@ -87,8 +87,8 @@ pub struct Status {
     pub frontier: Checkpoint,
     /// The source's newest checkpoint.
     pub head: Checkpoint,
-    /// Number of heads that the source has reported since the start. The next head may already have been requested. So
-    /// only after two more does `lag` include everything that the source has now.
+    /// Number of heads that the source has reported since the start. One request may already be pending. So wait for
+    /// two more heads before you rely on `lag` to include everything that the source has now.
     pub heads: u64,
     /// Epoch of the current claim; 0 if this process has claimed nothing.
     pub epoch: u64,
@@ -96,9 +96,9 @@ pub struct Status {
     pub walk: Walk,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
-    /// Whether a missing head means that the source is silent. While changes still arrive it does not, because some
+    /// Whether an unanswered request for the head counts as `silence`. False while changes still arrive, because some
     /// sources report their head only to a stream that has caught up.
-    pub unheard: bool,
+    pub counts_silence: bool,
     /// Whether the source has sent nothing for some seconds, and everything from it is durable in the sink.
     pub drained: bool,
     /// Number of changes committed since the start.
@@ -124,7 +124,7 @@ impl Status {
         self.consistent && self.silence.is_zero()
     }
 
-    /// Sets the state of a pipeline that follows its source. `settled` says whether the sink is consistent.
+    /// Sets the state to `Following` or `CatchingUp`. `settled` says whether the sink is consistent.
     pub fn follows(&mut self, settled: bool) {
         let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
         self.state = if settled && has_all { State::Following } else { State::CatchingUp };
@@ -189,9 +189,9 @@ pub struct Lag {
 
 #[derive(Debug)]
 struct Head {
-    /// The earliest time at which this may have become the source's head.
+    /// The earliest time at which the source may have reached `checkpoint`.
     since: Duration,
-    /// When it was last requested.
+    /// When the last request that returned this head was sent.
     asked: Duration,
     checkpoint: Checkpoint,
 }
@@ -234,8 +234,8 @@ impl Lag {
         waits.max(self.silence(now))
     }
 
-    /// Returns how long ago the newest head that the frontier covers was requested. The sink has everything that the
-    /// source had then. Returns `None` if no head was covered yet. Call [`Lag::lag`] first.
+    /// Returns the age of the newest head that the frontier has reached, counted from its request. The sink has
+    /// everything that the source had then. Returns `None` if no head was reached yet. Call [`Lag::lag`] first.
     pub fn age(&self, now: Duration) -> Option<Duration> {
         self.covered.map(|covered| now.saturating_sub(covered))
     }

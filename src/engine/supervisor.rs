@@ -22,7 +22,7 @@ use crate::telemetry::waits::{of_stream, waiting};
 const COPY_TRIES: u32 = 15;
 
 /// LIMIT: how long the source may take to report its identity before the pipeline becomes a standby.
-const NAMESAKE_PATIENCE: Duration = Duration::from_secs(5);
+const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pipeline {
     /// Runs the pipeline until it is told to stop (`Ok`) or an error stops it (`Err`). `repairs` delivers requests to
@@ -31,14 +31,14 @@ impl Pipeline {
         let work = async {
             tokio::select! {
                 biased;
-                result = self.attempts(repairs) => result,
-                never = self.watch() => match never {},
+                result = self.retry_sessions(repairs) => result,
+                never = self.track_silence() => match never {},
             }
         };
         let result = of_stream(self.settings.stream.as_str().into(), work).await;
         let result = match result {
             Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => Ok(()),
-            Err(error) if error.fault() == Fault::Stopped => Err(unasked()),
+            Err(error) if error.fault() == Fault::Stopped => Err(unexpected_stop()),
             result => result,
         };
         let status = self.status.update(|status| {
@@ -59,20 +59,20 @@ impl Pipeline {
     /// Copies everything once, removes the sink's rows that the source does not have, and ends. Returns `None` if the
     /// pipeline was told to stop first.
     pub async fn run_once(&self) -> Result<Option<Copied>> {
-        of_stream(self.settings.stream.as_str().into(), self.tries()).await
+        of_stream(self.settings.stream.as_str().into(), self.retry_clone()).await
     }
 
-    async fn tries(&self) -> Result<Option<Copied>> {
+    async fn retry_clone(&self) -> Result<Option<Copied>> {
         let mut failures = 0;
         loop {
-            let result = match self.my_turn().await {
+            let result = match self.wait_until_claimable().await {
                 Ok(record) => session::run_once(self, record).await,
                 Err(error) => Err(error),
             };
             let error = match result {
                 Ok(copied) => return Ok(copied),
                 Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => return Ok(None),
-                Err(error) if error.fault() == Fault::Stopped => return Err(unasked()),
+                Err(error) if error.fault() == Fault::Stopped => return Err(unexpected_stop()),
                 Err(error) => error,
             };
             failures += 1;
@@ -91,7 +91,7 @@ impl Pipeline {
     }
 
     /// Lets the reported lag grow while the source does not answer, also between sessions.
-    async fn watch(&self) -> std::convert::Infallible {
+    async fn track_silence(&self) -> std::convert::Infallible {
         let gauges = report::Gauges::new(self.settings.stream.as_str());
         loop {
             self.clock.sleep(TICK).await;
@@ -100,7 +100,7 @@ impl Pipeline {
                 continue;
             }
             let status = self.status.update(|status| {
-                status.silence = if status.unheard { silence } else { Duration::ZERO };
+                status.silence = if status.counts_silence { silence } else { Duration::ZERO };
                 status.lag = status.lag.map(|lag| lag.max(silence));
                 if matches!(status.state, State::CatchingUp | State::Following) {
                     status.follows(status.consistent);
@@ -111,7 +111,7 @@ impl Pipeline {
         }
     }
 
-    async fn attempts(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
+    async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
         let stream = self.settings.stream.as_str();
         let mut lost = None;
         let mut failures = 0;
@@ -119,7 +119,7 @@ impl Pipeline {
         let mut away = None;
         loop {
             let mut made_progress = false;
-            let result = match self.my_turn().await {
+            let result = match self.wait_until_claimable().await {
                 Ok(record) => {
                     if let Some(since) = away.take() {
                         report::answers_again(stream, "destination", self.clock.now().saturating_sub(since));
@@ -131,11 +131,11 @@ impl Pipeline {
                     Err(error)
                 }
             };
-            let Err(error) = result.map_err(|error| self.or_was_late(error)) else { return Ok(()) };
+            let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };
             if self.is_stopping() && error.fault() != Fault::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.
                 let passes =
-                    error.fault().may_pass() || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
+                    error.fault().is_recoverable() || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
                 return Err(if passes { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
@@ -159,9 +159,9 @@ impl Pipeline {
     }
 
     /// Waits until this process may claim the stream. Returns the stream's record.
-    async fn my_turn(&self) -> Result<Option<StreamRecord>> {
+    async fn wait_until_claimable(&self) -> Result<Option<StreamRecord>> {
         let mut standby = Standby::default();
-        let mut told = false;
+        let mut reported = false;
         loop {
             let record = self.sink.inspect(&self.settings.stream);
             let record = waiting("the destination to say who owns the stream", record).await?;
@@ -173,9 +173,9 @@ impl Pipeline {
                 }
                 return Ok(record);
             }
-            if !told {
-                told = true;
-                self.refuse_namesake(record.as_ref()).await?;
+            if !reported {
+                reported = true;
+                self.refuse_name_clash(record.as_ref()).await?;
                 let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
                 report::standing_by(settings.stream.as_str(), &owner);
                 self.status.update(|status| {
@@ -191,27 +191,27 @@ impl Pipeline {
 
     /// Refuses a second pipeline with the same name and destination but another source, before it becomes a standby.
     /// Otherwise the two would take the stream from each other. A source that does not answer is no reason to stop.
-    async fn refuse_namesake(&self, record: Option<&StreamRecord>) -> Result<()> {
+    async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;
             refused = preflight::refuse_other_source(self, record) => refused.map(drop),
-            () = self.clock.sleep(NAMESAKE_PATIENCE) => Ok(()),
+            () = self.clock.sleep(IDENTITY_TIMEOUT) => Ok(()),
         };
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
     }
 
-    /// If another standby has claimed the stream first, makes the error transient. This process never owned the stream,
-    /// so it stays a standby.
-    fn or_was_late(&self, error: Error) -> Error {
+    /// Makes a `Fenced` error transient if this process never owned the stream. Another standby has then claimed the
+    /// stream first, and this process stays a standby.
+    fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
         if error.fault() != Fault::Fenced || owned || self.settings.takeover {
             return error;
         }
-        Error::transient("take over the stream: another process was faster").because(error)
+        Error::transient("take over the stream: another process claimed it first").because(error)
     }
 
-    /// Fails if another process has claimed the stream since this one owned it, even if the last session ended for
-    /// another reason.
+    /// Fails if this process owned the stream, and another process has claimed it since. The last session may have
+    /// ended without noticing that.
     fn refuse_if_superseded(&self, record: Option<&StreamRecord>) -> Result<()> {
         let ours = self.status.get().epoch;
         if ours == 0 {
@@ -237,8 +237,7 @@ impl Pipeline {
     }
 }
 
-/// Returns the error for a pipeline that stopped although it was not told to. The caller would take `Ok` for a
-/// requested stop.
-fn unasked() -> Error {
-    Error::bug("run a pipeline: a part of it has stopped, although driftless was not told to stop")
+/// Returns the error for a pipeline that stopped without a request to stop. `Ok` would look like a requested stop.
+fn unexpected_stop() -> Error {
+    Error::bug("run a pipeline: one of its tasks has stopped without a request to stop")
 }

@@ -11,8 +11,7 @@ use std::sync::LazyLock;
 
 use super::prefixes::Prefixes;
 
-/// Version of the table. Raise it with every change, because the change alters what a stream with rules on classes
-/// covers.
+/// Version of the table. Raise it whenever you edit the table: an edit changes which keys the rules on classes select.
 pub const VERSION: u32 = 1;
 
 /// The class of an item.
@@ -203,7 +202,7 @@ const TABLE: &[(&str, Class)] = &[
     ("/trustedclusters/", Class::Clusters),
     ("/tunnelConnections/", Class::Presence),
     ("/usertoken/", Class::Tokens),
-    // For the items that [`OF_USERS`] does not list: they may be secrets.
+    // A user's items that [`OF_USERS`] does not list may be secrets, so they count as passwords.
     (USERS, Class::Passwords),
     ("/web/connectors/", Class::Connectors),
     ("/web/sessions/", Class::Sessions),

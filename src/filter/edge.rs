@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::image::{FAMILIES, Image, Pass};
 use super::rules::Rules;
-use super::{Filter, Say, Why, cut};
+use super::{Filter, Say, Why, ranges};
 use crate::convert::Bodies;
 use crate::error::Result;
 use crate::model::{Batch, Checkpoint, Edit, Position, Table};
@@ -17,7 +17,7 @@ use crate::source::{Fut, Source, Tail};
 use crate::store::{Range, Stamp, Store};
 use crate::telemetry;
 
-/// LIMIT: after a page from which every row was left out, the next page has room for at least this many bytes.
+/// LIMIT: if the filter drops every row of a page, the scan reads at least this many bytes for the next page.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The filter of one stream. It stands between the engine and both the source and the sink. Cheap to clone.
@@ -27,7 +27,7 @@ pub struct Edge(Arc<Inner>);
 struct Inner {
     stream: String,
     image: Image,
-    told: Mutex<BTreeSet<String>>,
+    logged: Mutex<BTreeSet<String>>,
 }
 
 impl Edge {
@@ -36,21 +36,21 @@ impl Edge {
     /// # Errors
     /// Config, if the rules contradict each other.
     pub fn new(stream: &str, rules: &Rules, source: Arc<dyn Bodies>, sink: Arc<dyn Bodies>) -> Result<Self> {
-        let image = Image { filter: Filter::new(rules)?, ruled: !rules.is_empty(), source, sink };
-        Ok(Self(Arc::new(Inner { stream: stream.to_owned(), image, told: Mutex::default() })))
+        let image = Image { filter: Filter::new(rules)?, has_rules: !rules.is_empty(), source, sink };
+        Ok(Self(Arc::new(Inner { stream: stream.to_owned(), image, logged: Mutex::default() })))
     }
 
-    /// Returns the source as the filter changes it.
+    /// Wraps a source, so that its changes pass through the filter.
     pub fn source(&self, inner: Arc<dyn Source>) -> Arc<dyn Source> {
         Arc::new(FilteredSource { inner, edge: self.clone() })
     }
 
-    /// Returns the source's store as the filter changes it.
+    /// Wraps the source's store, so that its rows pass through the filter.
     pub fn source_store(&self, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         Arc::new(SourceStore { inner, edge: self.clone() })
     }
 
-    /// Returns the sink's store without the rows that can never be in the image.
+    /// Wraps the sink's store, to hide the rows that the filter would never copy there.
     pub fn sink_store(&self, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         Arc::new(SinkStore { inner, edge: self.clone() })
     }
@@ -59,20 +59,19 @@ impl Edge {
         &self.0.image.filter
     }
 
-    /// Applies the filter to a batch of the source. `follows` says that the batch comes from the tail, not from a
-    /// store.
-    fn take(&self, batch: &mut Batch, follows: bool) -> Result<()> {
+    /// Filters a batch of the source. `from_tail` is false if the batch comes from a store.
+    fn filter_source(&self, batch: &mut Batch, from_tail: bool) -> Result<()> {
         if self.0.image.passes(batch) {
             return Ok(());
         }
         let mut pass = Pass::default();
-        let done = batch.edit(|row, draft| self.0.image.of(row, follows, draft, &mut pass));
-        self.tell(&pass);
+        let done = batch.edit(|row, draft| self.0.image.of(row, from_tail, draft, &mut pass));
+        self.report(&pass);
         done
     }
 
-    /// Removes the rows of a sink's batch that can never be in the image.
-    fn look(&self, batch: &mut Batch) -> Result<()> {
+    /// Removes the rows that the filter would never copy to the sink.
+    fn filter_sink(&self, batch: &mut Batch) -> Result<()> {
         if self.0.image.passes(batch) {
             return Ok(());
         }
@@ -80,7 +79,7 @@ impl Edge {
         batch.edit(|row, _| Ok(if self.0.image.holds(row, &mut pass)? { Edit::Keep } else { Edit::LeaveOut }))
     }
 
-    fn tell(&self, pass: &Pass) {
+    fn report(&self, pass: &Pass) {
         let stream = &self.0.stream;
         for (why, count) in &pass.counts {
             telemetry::left_out(stream, why.name(), *count);
@@ -89,12 +88,12 @@ impl Edge {
         if !unreadable && pass.families.is_empty() {
             return;
         }
-        let mut told = self.0.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if unreadable && told.insert(String::new()) {
+        let mut logged = self.0.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if unreadable && logged.insert(String::new()) {
             telemetry::not_json(stream);
         }
         for family in &pass.families {
-            if told.len() <= FAMILIES && told.insert(family.clone()) {
+            if logged.len() <= FAMILIES && logged.insert(family.clone()) {
                 telemetry::unknown_family(stream, family);
             }
         }
@@ -153,7 +152,7 @@ impl Tail for FilteredTail {
         Box::pin(async {
             let mut batch = self.inner.next().await?;
             // Do not await after this point: a batch that was received would be lost if this future were dropped.
-            self.edge.take(&mut batch, true)?;
+            self.edge.filter_source(&mut batch, true)?;
             Ok(batch)
         })
     }
@@ -184,11 +183,12 @@ impl Store for SourceStore {
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async move {
             let ranges = self.inner.ranges(count).await?;
-            if !self.edge.0.image.ruled {
+            if !self.edge.0.image.has_rules {
                 return Ok(ranges);
             }
             let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
-            let Some(names) = cut::told(&names, |key| !matches!(self.edge.filter().say(key), Say::Leave(_))) else {
+            let may_show = |key: &[u8]| !matches!(self.edge.filter().say(key), Say::Leave(_));
+            let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
                 return self.inner.ranges(1).await;
             };
             let mut ranges = Vec::with_capacity(names.len());
@@ -208,7 +208,7 @@ impl Store for SourceStore {
             let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
             loop {
                 page = self.inner.scan(range, &at, page, fill).await?;
-                self.edge.take(&mut page, false)?;
+                self.edge.filter_source(&mut page, false)?;
                 let behind = page.forget_left_out();
                 at = page.upto().clone();
                 if at == Position::End {
@@ -232,11 +232,11 @@ impl Store for SourceStore {
                 self.inner.get(table, keys, batch).await?
             } else {
                 let keys: Vec<Vec<u8>> =
-                    keys.iter().filter_map(|key| Some(renaming.back(key, &mut scratch)?.to_vec())).collect();
+                    keys.iter().filter_map(|key| Some(renaming.reverse(key, &mut scratch)?.to_vec())).collect();
                 let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
                 self.inner.get(table, &keys, batch).await?
             };
-            self.edge.take(&mut rows, false)?;
+            self.edge.filter_source(&mut rows, false)?;
             rows.forget_left_out();
             Ok(rows)
         })
@@ -287,7 +287,7 @@ impl Store for SinkStore {
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut page = self.inner.scan(range, after, batch, fill_bytes).await?;
-            self.edge.look(&mut page)?;
+            self.edge.filter_sink(&mut page)?;
             page.forget_left_out();
             Ok(page)
         })
@@ -296,7 +296,7 @@ impl Store for SinkStore {
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut rows = self.inner.get(table, keys, batch).await?;
-            self.edge.look(&mut rows)?;
+            self.edge.filter_sink(&mut rows)?;
             rows.forget_left_out();
             Ok(rows)
         })

@@ -1,7 +1,7 @@
 //! Applies a filter to single rows. The *image* is the source as the filter changes it. Pure.
 //!
-//! A change may be left out because of its contents, not its key. Then an earlier change of the key may have been
-//! copied. So if the tail brings such a change, the filter turns it into a removal. A scan just skips such a row.
+//! The filter may drop a change because of its contents, although it copied an earlier version of the same key. So if
+//! such a change comes from the tail, the filter turns it into a delete. A scan just skips such a row.
 //!
 //! A patch has only part of a row. If a rule needs a part that is missing, the patch is refused, because any decision
 //! would be a guess. With Teleport's own schema the source logs whole rows and sends no patches.
@@ -17,11 +17,11 @@ use crate::model::{Batch, Draft, Edit, Op, Row};
 /// LIMIT: how many unknown key prefixes, such as `/foo/`, to name in the log. Teleport has about a hundred prefixes.
 pub(super) const FAMILIES: usize = 64;
 
-/// A filter with access to the bodies of both sides.
+/// A filter, together with the codecs for the row bodies of the source and the sink.
 pub(super) struct Image {
     pub(super) filter: Filter,
     /// Whether the filter has any rule.
-    pub(super) ruled: bool,
+    pub(super) has_rules: bool,
     pub(super) source: Arc<dyn Bodies>,
     pub(super) sink: Arc<dyn Bodies>,
 }
@@ -65,14 +65,13 @@ impl Image {
     /// replicated.
     pub(super) fn passes(&self, batch: &Batch) -> bool {
         let never = |row: Row<'_>| row.op != Op::Clear && self.filter.say(row.key) != Say::Take;
-        !self.ruled && !batch.rows().any(never)
+        !self.has_rules && !batch.rows().any(never)
     }
 
-    /// Returns the edit that the filter makes to a change. `follows` says that the change comes from the tail, not from
-    /// a store.
-    pub(super) fn of(&self, row: Row<'_>, follows: bool, draft: &mut Draft, pass: &mut Pass) -> Result<Edit> {
+    /// Returns the edit that the filter makes to a change. `from_tail` is false if the row comes from a store.
+    pub(super) fn of(&self, row: Row<'_>, from_tail: bool, draft: &mut Draft, pass: &mut Pass) -> Result<Edit> {
         if row.op == Op::Clear {
-            return if self.ruled { Err(cleared()) } else { Ok(Edit::Keep) };
+            return if self.has_rules { Err(cleared()) } else { Ok(Edit::Keep) };
         }
         let said = self.filter.say(row.key);
         if let Say::Leave(why) = said {
@@ -80,7 +79,7 @@ impl Image {
             return Ok(Edit::LeaveOut);
         }
         pass.key.clear();
-        let renamed = self.filter.renaming.forth(row.key, &mut pass.key)?;
+        let renamed = self.filter.renaming.forward(row.key, &mut pass.key)?;
         if renamed {
             draft.key(&pass.key);
         }
@@ -94,13 +93,13 @@ impl Image {
             }
             Err(why) => {
                 pass.count(why, row.key);
-                Ok(if follows { Edit::Remove } else { Edit::LeaveOut })
+                Ok(if from_tail { Edit::Remove } else { Edit::LeaveOut })
             }
         }
     }
 
-    /// Decides about a row whose key the filter takes. If the row is not in the image, returns the reason. Otherwise
-    /// returns whether `pass` now holds a new value for it.
+    /// Decides about a row whose key the filter takes. If the row must be left out, returns the reason. Otherwise
+    /// returns whether `pass` now holds a masked value for it.
     fn in_image(&self, row: Row<'_>, said: Say, pass: &mut Pass) -> Result<Result<bool, Why>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
@@ -127,7 +126,7 @@ impl Image {
         }
     }
 
-    /// Drafts a change with its new key, which is in `pass`, and its new value. Returns false if neither is new.
+    /// Writes the renamed key and the masked value from `pass` into `draft`. Returns false if the row stays unchanged.
     fn draft(&self, row: Row<'_>, renamed: bool, masked: bool, draft: &mut Draft, pass: &mut Pass) -> Result<bool> {
         let mut drafted = renamed || masked;
         if drafted {
@@ -136,7 +135,7 @@ impl Image {
         }
         if let Some(from) = row.from {
             pass.key.clear();
-            if self.filter.renaming.forth(from, &mut pass.key)? {
+            if self.filter.renaming.forward(from, &mut pass.key)? {
                 draft.from(&pass.key);
                 drafted = true;
             }
@@ -144,9 +143,9 @@ impl Image {
         Ok(drafted)
     }
 
-    /// Returns whether a row of the sink can be in the image.
+    /// Returns whether the filter could have copied this row to the sink.
     pub(super) fn holds(&self, row: Row<'_>, pass: &mut Pass) -> Result<bool> {
-        match self.filter.say_of_image(row.key, &mut pass.key) {
+        match self.filter.verdict_of_image(row.key, &mut pass.key) {
             None | Some(Say::Leave(_)) => Ok(false),
             Some(Say::Take) => Ok(true),
             Some(Say::TakeUnlessItExpires) => Ok(self.sink.expires(row)? != Some(true)),

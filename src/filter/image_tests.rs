@@ -37,7 +37,7 @@ impl Bodies for Plain {
 
 fn image(rules: Rules) -> Image {
     let (source, sink) = (Arc::new(Plain), Arc::new(Plain));
-    Image { ruled: !rules.is_empty(), filter: Filter::new(&rules).unwrap(), source, sink }
+    Image { has_rules: !rules.is_empty(), filter: Filter::new(&rules).unwrap(), source, sink }
 }
 
 type Change<'a> = (Op, &'a str, &'a str, Option<&'a str>);
@@ -57,10 +57,10 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Returns what a change becomes: `-` if left out, otherwise operation, key, body and older key.
-fn of(image: &Image, follows: bool, change: Change<'_>) -> Result<String> {
+fn of(image: &Image, from_tail: bool, change: Change<'_>) -> Result<String> {
     let mut batch = batch(&[change]);
     let mut pass = Pass::default();
-    batch.edit(|row, draft| image.of(row, follows, draft, &mut pass))?;
+    batch.edit(|row, draft| image.of(row, from_tail, draft, &mut pass))?;
     let row = batch.row(0);
     if row.is_left_out() {
         return Ok("-".to_owned());
@@ -109,7 +109,7 @@ fn presence_row_that_gains_an_expiry_is_deleted() {
         rename: vec![Rename { from: "/nodes/".into(), to: "/n/".into() }],
         ..Rules::default()
     });
-    let of = |follows, op, body| of(&image, follows, (op, "/nodes/x", body, None));
+    let of = |from_tail, op, body| of(&image, from_tail, (op, "/nodes/x", body, None));
     assert_eq!(of(true, Op::Put, "/nodes/x|n|v").unwrap(), "Put /n/x /n/x|n|v");
     assert_eq!(of(true, Op::Put, "/nodes/x|y|v").unwrap(), "Delete /n/x");
     assert_eq!(of(false, Op::Put, "/nodes/x|y|v").unwrap(), "-", "in a scan, the row is left out");
@@ -120,7 +120,7 @@ fn presence_row_that_gains_an_expiry_is_deleted() {
 #[test]
 fn puts_and_patches_are_masked_or_removed() {
     let image = image(Rules { replace: masks(), ..Rules::default() });
-    let of = |follows, op, key: &str, value: &str| of(&image, follows, (op, key, &format!("k|n|{value}"), None));
+    let of = |from_tail, op, key: &str, value: &str| of(&image, from_tail, (op, key, &format!("k|n|{value}"), None));
     assert_eq!(of(true, Op::Put, "/json/k", r#"{"s":1,"t":2}"#).unwrap(), r#"Put /json/k k|n|{"t":2}"#);
     assert_eq!(of(true, Op::Patch, "/json/k", r#"{"s":1,"t":2}"#).unwrap(), r#"Patch /json/k k|n|{"t":2}"#);
     assert_eq!(of(true, Op::Put, "/json/k", "secret").unwrap(), "Delete /json/k");

@@ -8,7 +8,7 @@
 //! - A member that occurs twice is replaced twice.
 //! - A path applies to each element of a list.
 //!
-//! A text that is not one complete JSON value is refused, so that nothing passes unread. Pure.
+//! A text that is not one complete JSON value is refused, so that no value bypasses the masking. Pure.
 
 use std::borrow::Cow;
 use std::fmt;

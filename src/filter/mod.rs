@@ -11,16 +11,16 @@
 //! earlier changes. So the tail, a scan and a comparison all decide alike.
 //!
 //! If several rules match a key, the longest prefix wins. `exclude` wins over classes. `include` wins over a class only
-//! if its prefix contains at least the part of the key that tells the class.
+//! if its prefix is at least as long as the part of the key that determines the class.
 //!
 //! All of this is pure, except [`edge`].
 
 pub mod classes;
-mod cut;
 mod edge;
 mod image;
 mod json;
 mod prefixes;
+mod ranges;
 mod rename;
 pub mod rules;
 
@@ -47,7 +47,7 @@ pub struct Filter {
     renaming: Renaming,
 }
 
-/// The decision whether an item with a given key is in the image.
+/// Whether the filter copies an item, judged by its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Say {
     /// The item is copied to the sink.
@@ -137,7 +137,7 @@ impl Filter {
         })
     }
 
-    /// Decides whether an item with the key `key` of the source is in the image.
+    /// Decides whether to copy the item that has `key` at the source.
     pub fn say(&self, key: &[u8]) -> Say {
         if key.starts_with(NEVER.as_bytes()) || key.is_empty() {
             return Say::Leave(Why::Never);
@@ -168,10 +168,10 @@ impl Filter {
         }
     }
 
-    /// Decides like [`Self::say`], but by the key that an item has at the sink: `image`. Returns `None` if no key of
-    /// the source becomes `image`.
-    pub fn say_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Say> {
-        Some(self.say(self.renaming.back(image, scratch)?))
+    /// Decides like [`Self::say`], but for `image`, an item's key at the sink after renaming. Returns `None` if no
+    /// source key maps to `image`.
+    pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Say> {
+        Some(self.say(self.renaming.reverse(image, scratch)?))
     }
 
     /// Returns what the filter must know about the value of `key`. Call this only for a key that the filter takes.

@@ -1,9 +1,8 @@
 //! A sorted table of prefixes. It finds the entries with which a key begins, the longest first.
 //!
 //! A lookup takes one binary search, then one step for each level of nested prefixes. It allocates nothing. It relies
-//! on the byte order: every key between a prefix and a key that begins with it also begins with that prefix. So the
-//! search starts at the last entry that is not greater than the key. From there, each step goes to the longest other
-//! entry that the current one begins with.
+//! on the sort order: all keys with the same prefix are adjacent. So the search starts at the last entry that is not
+//! greater than the key. From there, each step goes to the longest other entry that the current one begins with.
 
 /// A table of prefixes, each with a value.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! Renames keys of the source for the destination, and finds the source's key for a renamed one. Pure.
 //!
-//! Two keys of the source never become one. [`super::rules`] checks this among the keys that are renamed. If a key
-//! keeps its name, but another key could be renamed to the same name, the filter refuses the change.
+//! Two source keys never map to the same destination key. [`super::rules`] checks this among the keys that are renamed.
+//! If a key keeps its name, but another key could be renamed to the same name, the filter refuses the change.
 
 use super::prefixes::Prefixes;
 use super::rules::Rename;
@@ -33,7 +33,7 @@ impl Renaming {
     ///
     /// # Errors
     /// Config, if another key of the source could get this name.
-    pub(super) fn forth(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
+    pub(super) fn forward(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
         if let Some((len, &index)) = self.from.longest(key) {
             out.extend_from_slice(self.rules[index].to.as_bytes());
             out.extend_from_slice(&key[len..]);
@@ -52,8 +52,8 @@ impl Renaming {
         }
     }
 
-    /// Returns the key of the source that becomes the key `image`, or `None` if there is none.
-    pub(super) fn back<'a>(&self, image: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    /// Returns the source key that maps to the destination key `image`, or `None` if there is none.
+    pub(super) fn reverse<'a>(&self, image: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
         if self.is_empty() {
             return Some(image);
         }
@@ -91,13 +91,13 @@ mod tests {
 
     fn image(renaming: &Renaming, key: &str) -> Result<String> {
         let mut out = Vec::new();
-        let renamed = renaming.forth(key.as_bytes(), &mut out)?;
+        let renamed = renaming.forward(key.as_bytes(), &mut out)?;
         Ok(if renamed { String::from_utf8(out).unwrap() } else { key.to_owned() })
     }
 
     fn origin(renaming: &Renaming, image: &str) -> Option<String> {
         let mut scratch = Vec::new();
-        renaming.back(image.as_bytes(), &mut scratch).map(|key| String::from_utf8(key.to_vec()).unwrap())
+        renaming.reverse(image.as_bytes(), &mut scratch).map(|key| String::from_utf8(key.to_vec()).unwrap())
     }
 
     #[test]

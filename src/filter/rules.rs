@@ -18,8 +18,8 @@ pub const NEVER: &str = ".locks/";
 /// The rules of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Prefixes of keys to take. Without a profile, all other keys are left out, unless the list is empty. With a
-    /// profile, these keys are taken in addition to the profile's.
+    /// Prefixes of keys to take. With a profile, the filter takes these keys in addition to the profile's. Without one,
+    /// it takes only these keys, or all keys if the list is empty.
     pub include: Vec<String>,
     /// Prefixes of keys to leave out.
     pub exclude: Vec<String>,
@@ -112,7 +112,7 @@ impl fmt::Debug for Substitute {
 }
 
 /// The reason why a rule is wrong: its configuration key, and what is wrong with it.
-pub type Wrong = (&'static str, String);
+pub type RuleError = (&'static str, String);
 
 impl Rules {
     /// Returns whether there are no rules.
@@ -124,7 +124,7 @@ impl Rules {
     ///
     /// # Errors
     /// The first contradiction that was found.
-    pub fn check(&self) -> Result<(), Wrong> {
+    pub fn check(&self) -> Result<(), RuleError> {
         for (key, prefixes) in [("include", &self.include), ("exclude", &self.exclude)] {
             if prefixes.iter().any(String::is_empty) {
                 let what = if key == "exclude" { "which would leave out everything" } else { "which takes everything" };
@@ -141,7 +141,7 @@ impl Rules {
 
     /// Checks that each prefix begins with `/`, or with `.` like a few of Teleport's own marks. No key begins with any
     /// other character, so a mistyped `exclude` would silently let items through.
-    fn check_beginnings(&self) -> Result<(), Wrong> {
+    fn check_beginnings(&self) -> Result<(), RuleError> {
         let renamed = self.rename.iter().flat_map(|rename| [&rename.from, &rename.to]);
         let named = self.include.iter().map(|prefix| ("include", prefix));
         let mut named = named
@@ -157,7 +157,7 @@ impl Rules {
         }
     }
 
-    fn check_rename(&self) -> Result<(), Wrong> {
+    fn check_rename(&self) -> Result<(), RuleError> {
         let wrong = |what: String| Err(("rename", what));
         for (index, Rename { from, to }) in self.rename.iter().enumerate() {
             if from.is_empty() || to.is_empty() {
@@ -167,7 +167,7 @@ impl Rules {
                 return wrong(format!("turns {from:?} into {to:?}, but only one ends in `/`"));
             }
             if [from, to].iter().any(|prefix| prefix.starts_with(NEVER) || NEVER.starts_with(prefix.as_str())) {
-                return wrong(format!("touches `{NEVER}`, which is never copied"));
+                return wrong(format!("has a prefix that overlaps `{NEVER}`, which is never copied"));
             }
             for other in &self.rename[..index] {
                 if other.from == *from {
@@ -184,7 +184,7 @@ impl Rules {
         Ok(())
     }
 
-    fn check_replace(&self) -> Result<(), Wrong> {
+    fn check_replace(&self) -> Result<(), RuleError> {
         let wrong = |what: String| Err(("replace", what));
         for (index, Replace { prefix, with }) in self.replace.iter().enumerate() {
             if prefix.is_empty() {
@@ -211,7 +211,7 @@ impl Rules {
         Ok(())
     }
 
-    /// Returns the part of the stream's layout that the rules determine. Empty if there is none.
+    /// Describes the rules that must never change for a stream: the profile and the renamings. Empty if there are none.
     pub fn layout(&self) -> String {
         let mut renames: Vec<_> = self.rename.iter().map(|r| format!(", {:?} renamed to {:?}", r.from, r.to)).collect();
         renames.sort_unstable();
@@ -219,7 +219,7 @@ impl Rules {
         profile.into_iter().chain(renames).collect()
     }
 
-    /// Returns the part of the stream's extent that the rules determine, in no particular order.
+    /// Describes the rules whose change causes a resync, in no particular order.
     pub fn extent(&self) -> Vec<String> {
         let mut all: Vec<String> = self.exclude.iter().map(|prefix| format!("not {prefix:?}")).collect();
         all.extend(self.include.iter().map(|prefix| format!("with {prefix:?}")));
@@ -232,10 +232,10 @@ impl Rules {
             // secret.
             let Replace { prefix, with } = replace;
             match with {
-                Substitute::Value(value) => format!("value of {prefix:?} {}", print(value)),
+                Substitute::Value(value) => format!("value of {prefix:?} {}", fingerprint(value)),
                 Substitute::Field { path, json: None } => format!("field {index} of {prefix:?} {path:?} removed"),
                 Substitute::Field { path, json: Some(json) } => {
-                    format!("field {index} of {prefix:?} {path:?} {}", print(json.as_bytes()))
+                    format!("field {index} of {prefix:?} {path:?} {}", fingerprint(json.as_bytes()))
                 }
             }
         }));
@@ -244,7 +244,7 @@ impl Rules {
 }
 
 /// Returns a hash of `bytes`. It shows whether a value has changed, without storing the value.
-fn print(bytes: &[u8]) -> Uuid {
+fn fingerprint(bytes: &[u8]) -> Uuid {
     Uuid::new_v5(&Uuid::NAMESPACE_OID, bytes)
 }
 

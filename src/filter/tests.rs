@@ -176,7 +176,7 @@ fn renamed_key_gets_the_verdict_of_its_original() {
         rename: vec![Rename { from: "/a/".into(), to: "/b/".into() }],
         ..Rules::default()
     });
-    let said = |image: &str| filter.say_of_image(image.as_bytes(), &mut Vec::new());
+    let said = |image: &str| filter.verdict_of_image(image.as_bytes(), &mut Vec::new());
     assert_eq!(said("/b/x"), Some(Take));
     assert_eq!(said("/b/secret/x"), Some(Leave(Why::Prefix)));
     assert_eq!(said("/a/x"), None, "no image has this key");

@@ -1,7 +1,7 @@
 //! The disk side of a writer: writes groups of frames, with one fsync for each segment in a group.
 //!
-//! Invariant: a group is done only when an fsync has succeeded. A failed fsync ends the writer for good, because the
-//! kernel may have dropped the data. A full disk only pauses the writer: it removes the incomplete write, keeps the
+//! Invariant: a group is done only when an fsync has succeeded. A failed fsync stops the writer permanently, because
+//! the kernel may have dropped the data. A full disk only pauses the writer: it removes the incomplete write, keeps the
 //! group in memory, and later continues where the last fsync ended. A segment gets its name only when its head and all
 //! earlier segments are durable. So a named segment never has an incomplete head, and no frame is missing before it.
 
@@ -15,14 +15,14 @@ use super::mark::{Mark, MarkFile};
 use crate::error::{Error, Result, is_full};
 
 /// Why a write to the disk failed.
-enum Trouble {
+enum WriteFailure {
     /// The disk is full. The writer may try again later.
     Full(io::Error),
     /// Any other error.
     Broken(io::Error),
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for WriteFailure {
     fn from(error: io::Error) -> Self {
         if is_full(error.kind()) { Self::Full(error) } else { Self::Broken(error) }
     }
@@ -48,7 +48,7 @@ pub(super) struct Back {
     begun: usize,
     /// Empty buffers for the next group.
     pub(super) spare: Group,
-    /// LIMIT: after a group was written, its buffer is shrunk to twice this many bytes.
+    /// LIMIT: after a write, the group's buffer shrinks to twice this many bytes.
     keep: usize,
     mark: MarkFile,
     /// Whether the disk has failed, so that this writer can write nothing more.
@@ -75,15 +75,15 @@ impl Back {
         }
         let Some(mut group) = self.group.take() else { return Ok(None) };
         let written = self.pieces(&group);
-        if let Err(trouble) = written {
+        if let Err(failure) = written {
             let left = group.bytes.len() - self.done;
             self.group = Some(group);
-            return Err(match trouble {
-                Trouble::Full(error) => {
+            return Err(match failure {
+                WriteFailure::Full(error) => {
                     Error::transient(format!("write to the journal: its disk has no room for {left} more bytes"))
                         .because(error)
                 }
-                Trouble::Broken(error) => {
+                WriteFailure::Broken(error) => {
                     self.dead = true;
                     Error::config("write to the journal: its disk failed; check the disk, then restart driftless")
                         .because(error)
@@ -107,7 +107,7 @@ impl Back {
     }
 
     /// Writes the rest of the group, segment by segment.
-    fn pieces(&mut self, group: &Group) -> Result<(), Trouble> {
+    fn pieces(&mut self, group: &Group) -> Result<(), WriteFailure> {
         while self.done < group.bytes.len() {
             if let Some(begin) = group.begins.get(self.begun).filter(|begin| begin.at == self.done) {
                 let file = create(&*self.disk, &segment_name(begin.first), &begin.head)?;
@@ -123,29 +123,29 @@ impl Back {
     }
 }
 
-fn append(active: &mut Active, bytes: &[u8]) -> Result<(), Trouble> {
+fn append(active: &mut Active, bytes: &[u8]) -> Result<(), WriteFailure> {
     if let Err(error) = active.file.write(active.at, bytes) {
-        let trouble = Trouble::from(error);
-        if matches!(trouble, Trouble::Full(_)) {
-            // If the cut fails, the next attempt writes over the piece. Until then, readers see a torn tail.
+        let failure = WriteFailure::from(error);
+        if matches!(failure, WriteFailure::Full(_)) {
+            // If truncation fails, the next attempt overwrites the partial write. Until then, readers see a torn tail.
             let cut = active.file.cut(active.at);
-            cut.or_else(|error| if is_full(error.kind()) { Ok(()) } else { Err(Trouble::Broken(error)) })?;
+            cut.or_else(|error| if is_full(error.kind()) { Ok(()) } else { Err(WriteFailure::Broken(error)) })?;
         }
-        return Err(trouble);
+        return Err(failure);
     }
     // Never retry a failed fsync: it may have dropped the data, and the next one could still report success.
-    active.file.sync().map_err(Trouble::Broken)?;
+    active.file.sync().map_err(WriteFailure::Broken)?;
     active.at += bytes.len() as u64;
     Ok(())
 }
 
 /// Creates the file of the segment `name`. The file gets this name only when its `head` is durable.
-fn create(disk: &dyn Disk, name: &str, head: &[u8]) -> Result<Box<dyn DiskFile>, Trouble> {
+fn create(disk: &dyn Disk, name: &str, head: &[u8]) -> Result<Box<dyn DiskFile>, WriteFailure> {
     let unnamed = format!("{name}.new");
     let mut file = disk.create(&unnamed)?;
     file.write(0, head)?;
-    file.sync().map_err(Trouble::Broken)?;
+    file.sync().map_err(WriteFailure::Broken)?;
     disk.rename(&unnamed, name)?;
-    disk.sync_names().map_err(Trouble::Broken)?;
+    disk.sync_names().map_err(WriteFailure::Broken)?;
     Ok(file)
 }

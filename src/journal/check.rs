@@ -1,5 +1,5 @@
-//! Finds problems with a journal's folder before they matter. Changes nothing, and takes no lock: another process may
-//! write there.
+//! Runs the preflight checks on a journal's folder. Changes nothing, and takes no lock: another process may write
+//! there.
 
 use std::fs::symlink_metadata;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +15,7 @@ use super::segment::segments;
 use crate::error::Fault;
 use crate::model::{Finding, Level, Micros};
 
-/// LIMIT: a disk is nearly full if it has less room for the journal than `max_bytes` divided by this.
+/// LIMIT: the check warns if the disk has less than `max_bytes` / `NEARLY_FULL` bytes for the journal.
 const NEARLY_FULL: u64 = 10;
 
 /// The settings and the time against which [`check`] compares a journal.

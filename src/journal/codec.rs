@@ -6,12 +6,12 @@
 //! record   = kind: u8, then
 //!   0 run       run                                     changes of a tail: a batch or a piece of one
 //!   1 page      snapshot: u64  run                      items of a scan
-//!   2 standing  places  latest: i64  last: u64  count: u32  snapshot*count
+//!   2 state     places  latest: i64  last: u64  count: u32  snapshot*count
 //!   3 gap       at: i64  why: text  places              changes after these positions are missing
 //!   4 forgot    places                                  ended partitions that are forgotten
 //!   5 began     snapshot: u64  at: i64  places          the head when a scan began
 //!   6 ended     snapshot: u64  at: i64  whole: bool  places   the head at which the scan is consistent
-//!   7 released  places                                  what the source was told to forget
+//!   7 released  places                                  the history that the source may discard
 //! run      = partition: text  steps: u8 (0 ordinal, 1 key, 2 cursor)  base: position  tables marks rows: u32
 //!            table*tables mark*marks row*rows
 //! table    = number: u32  name: text  shape: bytes      before its first use; numbered from 0 in each segment
@@ -24,11 +24,11 @@
 //! text, bytes = u64 length and the bytes; bool = u8; option = u8 0, or 1 and the value; little endian, fixed width
 //! ```
 //!
-//! The first record of each segment is a `standing`. It holds the position of each partition, the latest commit time so
+//! The first record of each segment is a `state`. It holds the position of each partition, the latest commit time so
 //! far, the number of the last snapshot, and the list of snapshots. So the newest segment alone tells how far the
 //! journal reaches. The first frames of all segments serve as the index by position and by time.
 //!
-//! No input causes a panic, and a false count or length causes no large allocation. Pure: does no I/O.
+//! No input causes a panic, and a corrupt count or length causes no large allocation. Pure: does no I/O.
 
 use bincode::config::{Configuration, Fixint, LittleEndian, NoLimit};
 use bincode::{BorrowDecode, Encode};
@@ -46,7 +46,7 @@ const ORDINAL_MAX: u64 = 1 << 62;
 pub(super) mod kind {
     pub(in super::super) const RUN: u8 = 0;
     pub(in super::super) const PAGE: u8 = 1;
-    pub(in super::super) const STANDING: u8 = 2;
+    pub(in super::super) const STATE: u8 = 2;
     pub(in super::super) const GAP: u8 = 3;
     pub(in super::super) const FORGOT: u8 = 4;
     pub(in super::super) const BEGAN: u8 = 5;
@@ -56,10 +56,10 @@ pub(super) mod kind {
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct Head<'a> {
+pub(super) struct RunHead<'a> {
     pub(super) partition: &'a str,
     pub(super) steps: u8,
-    pub(super) base: Place<'a>,
+    pub(super) base: StoredPosition<'a>,
     pub(super) tables: u32,
     pub(super) marks: u32,
     pub(super) rows: u32,
@@ -75,14 +75,14 @@ pub(super) struct Definition<'a> {
 
 /// A mark of a batch: a position from which the source can resume, and the number of changes before it.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct Stop<'a> {
+pub(super) struct StoredMark<'a> {
     pub(super) changes: u32,
-    pub(super) upto: Place<'a>,
+    pub(super) upto: StoredPosition<'a>,
 }
 
 /// A change in a run, or a row in a page.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct Line<'a> {
+pub(super) struct StoredRow<'a> {
     pub(super) op: u8,
     pub(super) fresh: bool,
     pub(super) table: u32,
@@ -92,15 +92,14 @@ pub(super) struct Line<'a> {
     pub(super) extra: Option<&'a [u8]>,
 }
 
-/// A [`Position`], as it is stored.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct Place<'a> {
+pub(super) struct StoredPosition<'a> {
     form: u8,
     at: &'a [u8],
     ordinal: u64,
 }
 
-impl<'a> Place<'a> {
+impl<'a> StoredPosition<'a> {
     pub(super) fn of(position: &'a Position) -> Self {
         match position {
             Position::Start => Self { form: 0, at: &[], ordinal: 0 },
@@ -153,24 +152,24 @@ pub(super) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<
     Ok(value)
 }
 
-pub(super) fn put_places(out: &mut Vec<u8>, places: &Checkpoint) {
-    put(out, places.len() as u32);
-    for (partition, position) in places.iter() {
-        put(out, (partition.as_str(), Place::of(position)));
+pub(super) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {
+    put(out, positions.len() as u32);
+    for (partition, position) in positions.iter() {
+        put(out, (partition.as_str(), StoredPosition::of(position)));
     }
 }
 
 /// Decodes the list of partitions and positions at the beginning of `bytes`, and moves `bytes` past it.
-pub(super) fn take_places(bytes: &mut &[u8]) -> Result<Checkpoint> {
+pub(super) fn take_checkpoint(bytes: &mut &[u8]) -> Result<Checkpoint> {
     let count: u32 = take(bytes)?;
-    let mut places = Checkpoint::default();
+    let mut positions = Checkpoint::default();
     for _ in 0..count {
-        let (partition, place): (&str, Place<'_>) = take(bytes)?;
+        let (partition, place): (&str, StoredPosition<'_>) = take(bytes)?;
         let partition = PartitionId::new(partition);
-        if places.names(&partition) {
+        if positions.names(&partition) {
             return Err(broken("a partition appears twice"));
         }
-        places.advance(&partition, &place.position()?);
+        positions.advance(&partition, &place.position()?);
     }
-    Ok(places)
+    Ok(positions)
 }

@@ -10,9 +10,8 @@
 //!
 //! **No nonce is used twice under one key.** A segment's head holds 16 random bytes, so no two segments share a key.
 //! That holds even if two segments begin with the same sequence, after a crash or after a damaged end was cut off.
-//! Within a segment, each frame has its own sequence. Only one writer, in one run, writes to a segment, because each
-//! writer begins a new segment. The writer encrypts each frame only once: after a full disk, it writes the same bytes
-//! again.
+//! Within a segment, each frame has its own sequence. Each writer begins a new segment, so only one writer ever writes
+//! to a segment. The writer encrypts each frame only once: after a full disk, it writes the same bytes again.
 //!
 //! If a segment's head was changed, none of its frames can be decrypted; if a frame's head was changed, that frame
 //! cannot be decrypted. Lineage, sizes, sequences and commit times stay readable. A user who may write to the folder
@@ -34,7 +33,7 @@ pub const TAG: usize = 16;
 /// Length of a key, in bytes.
 pub const KEY: usize = 32;
 
-/// A key that the caller gave, from which the keys of segments are derived. Its bytes are never shown.
+/// A master key, from which the key of each segment is derived. Its bytes are never shown.
 #[derive(Clone)]
 pub struct Key {
     id: u64,

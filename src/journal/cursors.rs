@@ -5,15 +5,15 @@
 //! <name>.reader, the name with everything but ASCII letters, digits, `.`, `_` and `-` as %XX:
 //!   "driftrdr"                                     8   little endian
 //!   u16 version = 1                                2
-//!   u16 flags: 1 = outrun, 2 = severed             2
+//!   u16 flags: 1 = outrun, 2 = invalidated         2
 //!   u64 sequence of the first frame it needs       8
 //!   i64 when that sequence last changed            8   microseconds since 1970, the writer's clock
 //!   u32 CRC-32C of the name and the bytes before   4
 //! ```
 //!
-//! Invariant: retention removes nothing that a registered reader needs, unless the settings allow that. Then retention
-//! first marks the reader as *outrun* in the reader's file. A reader is *severed* if the source's history was replaced,
-//! for example from a backup. A reader whose file is damaged counts as needing everything.
+//! Invariant: retention removes nothing that a registered reader needs, unless the settings allow that. In that case
+//! retention first marks the reader as *outrun* in the reader's file. A reader is *invalidated* if the source's history
+//! was replaced, for example from a backup. A reader whose file is damaged counts as needing everything.
 
 use super::codec::{put, take};
 use super::files::{Disk, failed, replace};
@@ -36,23 +36,24 @@ pub struct Cursor {
     pub sequence: u64,
     /// When `sequence` last changed.
     pub moved: Micros,
-    /// Whether retention removed frames that the reader needed. The reader must treat this as a gap, and register anew.
+    /// Whether retention removed frames that the reader needed. The reader must treat this as a gap, and register
+    /// again.
     pub outrun: bool,
     /// Whether the source's history was replaced after the reader registered. Then the reader's data no longer matches
     /// the journal.
-    pub severed: bool,
+    pub invalidated: bool,
 }
 
 impl Cursor {
-    /// Returns the reader `name`, which needs the frames from `sequence` on. That sequence last changed at the time
-    /// `moved`.
+    /// Creates a cursor for the reader `name`, which needs the frames from `sequence` on. `moved` is when the reader
+    /// last advanced.
     pub fn new(name: impl Into<String>, sequence: u64, moved: Micros) -> Self {
-        Self { name: name.into(), sequence, moved, outrun: false, severed: false }
+        Self { name: name.into(), sequence, moved, outrun: false, invalidated: false }
     }
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(LENGTH);
-        let flags = u16::from(self.outrun) | u16::from(self.severed) << 1;
+        let flags = u16::from(self.outrun) | u16::from(self.invalidated) << 1;
         put(&mut out, (MAGIC, VERSION, flags, self.sequence, self.moved));
         let check = sum(&self.name, &out);
         put(&mut out, check);
@@ -65,8 +66,8 @@ impl Cursor {
             take(&mut rest).ok()?;
         let known = rest.is_empty() && magic == *MAGIC && version == VERSION;
         let sound = known && check == sum(name, &bytes[..LENGTH - 4]);
-        let (outrun, severed) = (flags & 1 != 0, flags & 2 != 0);
-        sound.then(|| Self { outrun, severed, ..Self::new(name, sequence, moved) })
+        let (outrun, invalidated) = (flags & 1 != 0, flags & 2 != 0);
+        sound.then(|| Self { outrun, invalidated, ..Self::new(name, sequence, moved) })
     }
 
     /// Returns the name of the reader's file. Without this file, the reader is not registered.
@@ -97,7 +98,7 @@ impl Cursor {
         written.map_err(|error| failed(format!("save the position of journal reader {}", self.name), error))
     }
 
-    /// Unregisters the reader `name`, which then needs nothing any more. Does nothing if it is not registered.
+    /// Unregisters the reader `name`, so that retention keeps nothing for it. Does nothing if it is not registered.
     ///
     /// # Errors
     /// Config, when the disk fails.

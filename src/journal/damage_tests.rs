@@ -135,10 +135,10 @@ fn crafted(faulty: &Faulty, first: u64, previous: format::Salt, frames: &[Vec<u8
     faulty.put(&segment_name(first), bytes);
 }
 
-fn standing(reached: &[(crate::model::PartitionId, crate::model::Position)]) -> Vec<u8> {
+fn state_record(reached: &[(crate::model::PartitionId, crate::model::Position)]) -> Vec<u8> {
     let reached = reached.iter().cloned().collect();
     let mut out = Vec::new();
-    records::encode_standing(&mut out, &records::Standing { reached, ..records::Standing::default() });
+    records::encode_state(&mut out, &records::JournalState { reached, ..records::JournalState::default() });
     out
 }
 
@@ -154,18 +154,18 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
     let both = |a: Vec<u8>, b: Vec<u8>| [a, b].concat();
     let end = |faulty: &Faulty| all(faulty).1.unwrap_err().to_string();
     let faulty = Faulty::default();
-    crafted(&faulty, 1, [0; 16], &[both(standing(&[]), run(&one(0))), run(&one(5))]);
+    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0))), run(&one(5))]);
     assert!(end(&faulty).contains("no gap is recorded") && end(&faulty).contains("frame 2"), "{}", end(&faulty));
     let faulty = Faulty::default();
-    crafted(&faulty, 1, [0; 16], &[both(standing(&[]), run(&one(0)))]);
-    crafted(&faulty, 2, [1; 16], &[both(standing(&[(partition(), place(2))]), run(&one(2)))]);
+    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0)))]);
+    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(2))]), run(&one(2)))]);
     assert!(end(&faulty).contains("does not begin at the positions where the previous one ended"), "{}", end(&faulty));
-    crafted(&faulty, 2, [1; 16], &[both(standing(&[(partition(), place(1))]), run(&one(1)))]);
+    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(1))]), run(&one(1)))]);
     assert_eq!(all(&faulty).1.unwrap(), Given::End, "with the right positions, the segment is accepted");
-    // First a segment lacks its `standing` record, then it has two.
+    // First a segment lacks its `state` record, then it has two.
     crafted(&faulty, 2, [1; 16], &[run(&one(1))]);
     assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
-    crafted(&faulty, 2, [1; 16], &[standing(&[(partition(), place(1))]), standing(&[(partition(), place(1))])]);
+    crafted(&faulty, 2, [1; 16], &[state_record(&[(partition(), place(1))]), state_record(&[(partition(), place(1))])]);
     assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
     assert_eq!(verify(&faulty, u64::MAX).damage.len(), 1);
 }

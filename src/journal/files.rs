@@ -25,13 +25,13 @@ pub trait Disk: Send + Sync {
     fn names(&self) -> io::Result<Vec<String>>;
     /// Creates the empty file `name`. Replaces an existing file of that name.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens the file `name` for reading, overwriting and cutting. A folder from [`Folder::at`] allows only reading.
+    /// Opens the file `name` to read, overwrite or truncate it. A folder from [`Folder::at`] allows only reading.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Renames the file `from` to `to`. Replaces an existing file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes the file `name`.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes the names of all files durable, after files were created, renamed or removed.
+    /// Syncs the folder, so that the creation, renaming and removal of files are durable.
     fn sync_names(&self) -> io::Result<()>;
     /// Returns how many more bytes fit on the disk, if that is known.
     fn free(&self) -> Option<u64> {
@@ -48,7 +48,7 @@ pub trait DiskFile: Send {
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<usize>;
     /// Writes all of `bytes` at the offset `at`. After an error, the file may hold any part of them.
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts off everything after the first `length` bytes.
+    /// Truncates the file to `length` bytes.
     fn cut(&mut self, length: u64) -> io::Result<()>;
     /// Makes the file's bytes and length durable.
     fn sync(&mut self) -> io::Result<()>;
@@ -134,7 +134,7 @@ pub(super) fn free(path: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Returns the error for `attempt`, which the disk refused. A full disk may have room again later.
+/// Converts the I/O error of `attempt`. A full disk is a transient error; any other failure is a Config error.
 pub(super) fn failed(attempt: impl Into<String>, error: io::Error) -> Error {
     let fault = if is_full(error.kind()) { Fault::Transient } else { Fault::Config };
     Error::new(fault, attempt).because(error)

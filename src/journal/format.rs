@@ -1,4 +1,4 @@
-//! The headers of segments and frames: the place of each byte, and what makes a header invalid.
+//! Defines the byte layout of the headers of segments and frames, and what makes a header invalid.
 //!
 //! ```text
 //! folder  = <sequence of its first frame, 20 digits>.segment*
@@ -49,9 +49,10 @@ const MARK: &[u8; 4] = b"dlf1";
 pub const FIXED: usize = 76;
 /// Size of a frame's head in bytes. The payload follows it.
 pub const FRAME: usize = 56;
-/// LIMIT: the longest lineage, in bytes. A backend's name is many times shorter.
+/// LIMIT: the longest lineage, in bytes. A lineage is the name of the source's backend, which is much shorter.
 pub const LINEAGE_MAX: usize = 4096;
-/// LIMIT: unpacked bytes of a frame. A change may take half of them, so PostgreSQL's largest values (1 GB) do not fit.
+/// LIMIT: a frame's uncompressed size. One change may take half of it, so PostgreSQL's largest values (1 GB) do not
+/// fit.
 pub const RECORDS_MAX: usize = 1 << 30;
 /// LIMIT: bytes of a frame's payload in the file. Encryption adds a few bytes to the records.
 pub const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
@@ -87,7 +88,7 @@ pub enum BadHead {
     Short,
     /// The bytes are not what was written.
     Damaged,
-    /// The segment has this other version of the format.
+    /// The segment has this format version, which this program cannot read.
     Version(u16),
 }
 

@@ -1,5 +1,5 @@
-//! Turns records into frames and back. Packs (compresses) the records where it pays, encrypts them if there is a key,
-//! and always adds checksums.
+//! Turns records into frames and back. Packs (compresses) the records if that saves enough, encrypts them if there is a
+//! key, and always adds checksums.
 //!
 //! Invariant: [`Opener::open`] returns exactly the records that [`Sealer::seal`] took, or nothing. Pure: does no I/O.
 
@@ -13,8 +13,7 @@ use crate::error::{Error, Result};
 const PACK_MIN: usize = 256;
 /// The compression level: zstd's fastest ordinary one. It packs JSON to a third at several hundred MB/s.
 const LEVEL: i32 = 1;
-/// LIMIT: after a frame that did not shrink, this many frames stay unpacked, so that little time is lost on data that
-/// never packs.
+/// LIMIT: if a frame does not shrink, skip compression for this many frames. That saves time on incompressible data.
 const PAUSE: u32 = 8;
 
 /// Turns records into the frames of one segment.

@@ -7,7 +7,7 @@ use super::crypt::Keys;
 use super::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
 use super::frame::Sealer;
 use super::pieces::Piece;
-use super::records::{self, Note, Span, Standing, TABLES_MAX, Tables};
+use super::records::{self, JournalState, Note, Span, TABLES_MAX, Tables};
 use super::writer::{Options, Pack};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Micros, Position};
@@ -52,19 +52,19 @@ pub(super) struct Front {
     pub(super) waiting: Group,
     /// How many bytes are being written to the disk.
     pub(super) under_way: usize,
-    /// Whether the disk takes frames faster than they can be packed.
+    /// Whether the disk is faster than compression.
     pub(super) quick: bool,
     /// The sequence of the frame that is being filled.
     next: u64,
     durable: u64,
-    pub(super) standing: Standing,
+    pub(super) state: JournalState,
     dead: Option<&'static str>,
 }
 
 impl Front {
-    pub(super) fn new(options: Options, last: u64, salt: Salt, mut standing: Standing) -> Self {
+    pub(super) fn new(options: Options, last: u64, salt: Salt, mut state: JournalState) -> Self {
         // Give up an unfinished snapshot: only the writer that began it could finish it.
-        standing.give_up();
+        state.give_up();
         Self {
             options,
             open: None,
@@ -76,7 +76,7 @@ impl Front {
             quick: false,
             next: last + 1,
             durable: last,
-            standing,
+            state,
             dead: None,
         }
     }
@@ -98,7 +98,7 @@ impl Front {
         self.dead = Some(why);
     }
 
-    /// Fails if [`Front::die`] was called.
+    /// Fails if an earlier error has stopped this writer: see [`Front::die`].
     pub(super) fn alive(&self) -> Result<()> {
         self.dead.map_or(Ok(()), |why| Err(Error::config(format!("write to the journal: {why}"))))
     }
@@ -108,15 +108,15 @@ impl Front {
     pub(super) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
         self.has_room()?;
         fits(batch)?;
-        let reached = &self.standing.reached;
+        let reached = &self.state.reached;
         let piece = match reached.names(&batch.partition) {
-            true => Piece::behind(batch, reached.get(&batch.partition))?,
+            true => Piece::after(batch, reached.get(&batch.partition))?,
             false => Some(Piece::whole(batch)),
         };
         let Some(piece) = piece else { return Ok(self.last()) };
         let end = piece.end(batch);
         let sequence = self.pieces(batch, piece, None, now)?;
-        self.standing.reached.advance(&batch.partition, &end);
+        self.state.reached.advance(&batch.partition, &end);
         Ok(sequence)
     }
 
@@ -130,7 +130,7 @@ impl Front {
 
     /// Fails if `snapshot` is not the one that is being written.
     pub(super) fn writes(&self, snapshot: u64) -> Result<()> {
-        if self.standing.open_snapshot() == Some(snapshot) {
+        if self.state.open_snapshot() == Some(snapshot) {
             return Ok(());
         }
         let text = format!(
@@ -142,8 +142,8 @@ impl Front {
 
     /// Gives up the snapshot that is being written. Returns whether there was one.
     pub(super) fn give_up(&mut self) -> bool {
-        let open = self.standing.open_snapshot().is_some();
-        self.standing.give_up();
+        let open = self.state.open_snapshot().is_some();
+        self.state.give_up();
         open
     }
 
@@ -158,7 +158,7 @@ impl Front {
         self.begin(now)?;
         records::encode_note(&mut self.records, note);
         let sequence = self.next;
-        self.standing.apply(note, sequence);
+        self.state.apply(note, sequence);
         if matches!(note, Note::Gap { .. }) {
             self.roll()?;
         }
@@ -195,7 +195,7 @@ impl Front {
         self.age(batch.tables().len(), now)?;
         let taken = self.take_pieces(batch, &mut piece, snapshot, now);
         // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
-        taken.inspect_err(|_| self.die("the last batch is incomplete, which must never happen; restart driftless"))
+        taken.inspect_err(|_| self.die("an internal error left the last batch incomplete; restart driftless"))
     }
 
     fn take_pieces(&mut self, batch: &Batch, rest: &mut Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
@@ -205,7 +205,7 @@ impl Front {
             let piece = rest.split_off(batch, room);
             let open = self.open.as_mut().expect("a segment must be open after `begin`");
             records::encode_run(&mut self.records, &mut open.tables, &mut self.span, snapshot, batch, &piece)?;
-            self.standing.latest = self.standing.latest.max(self.span.latest);
+            self.state.latest = self.state.latest.max(self.span.latest);
             let sequence = self.next;
             if self.records.len() >= self.options.frame_bytes {
                 self.seal();
@@ -253,7 +253,7 @@ impl Front {
         self.open = Some(Open { sealer, tables: Tables::default(), made: now, size: bytes.len() as u64 });
         self.salt = salt;
         self.waiting.begins.push(Begin { at: self.waiting.bytes.len(), first: self.next, head: bytes });
-        records::encode_standing(&mut self.records, &self.standing);
+        records::encode_state(&mut self.records, &self.state);
         Ok(())
     }
 

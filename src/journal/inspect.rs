@@ -15,7 +15,7 @@ use crate::model::{Batch, Micros};
 /// LIMIT: a run is read in pieces of about this many bytes.
 const FILL: usize = 1 << 20;
 
-/// What an operator should know about a segment.
+/// A summary of one segment, for an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SegmentInfo {
     /// The name of the segment's file.
@@ -53,7 +53,7 @@ pub struct Verified {
     pub items: u64,
     /// What is damaged or missing, a sentence each.
     pub damage: Vec<String>,
-    /// Whether the last write is incomplete: still under way, or interrupted by a crash. This is no damage.
+    /// Whether the last write is incomplete: still in progress, or interrupted by a crash. This is not damage.
     pub torn: bool,
 }
 
@@ -91,18 +91,18 @@ fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
     Ok(())
 }
 
-/// Reads a whole journal, and reports everything that is wrong with it. If a writer is at work, even in another
-/// process, this covers only what was durable at the start.
+/// Reads a whole journal, and reports everything that is wrong with it. If any process is writing to the journal,
+/// checks only the frames that were durable when the call began.
 ///
 /// # Errors
 /// Config, when the folder cannot be read or a key is missing.
 pub fn verify_beside(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Verified> {
-    judge(disk, keys, Reader::settled(&**disk), true)
+    verify_through(disk, keys, Reader::settled(&**disk), true)
 }
 
-/// Reads a journal up to the frame `through`, and reports everything that is wrong with it. If `behind` is set, also
-/// reads the frames after that one, unless a writer is at work.
-pub(super) fn judge(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, behind: bool) -> Result<Verified> {
+/// Reads a journal up to the frame `through`, and reports everything that is wrong with it. If `read_beyond` is set and
+/// no writer is active, also reads the later frames.
+pub(super) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, read_beyond: bool) -> Result<Verified> {
     let mut found = Verified::default();
     let mut at = segments(&**disk)?.first().copied().unwrap_or(1);
     loop {
@@ -110,7 +110,7 @@ pub(super) fn judge(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, behind: boo
         let mut end = read(&mut reader, &mut found, through);
         // If the mark file has changed, a writer is at work, and later frames may be half written.
         let still = || Reader::settled(&**disk) == through;
-        if behind && matches!(end, Ok(Given::End)) && still() {
+        if read_beyond && matches!(end, Ok(Given::End)) && still() {
             let more = read(&mut reader, &mut found, u64::MAX);
             end = if more.is_err() && !still() { Ok(Given::End) } else { more };
         }
@@ -126,7 +126,7 @@ pub(super) fn judge(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, behind: boo
                     found.damage.push(error.to_string());
                 }
                 // Continue with the next segment that exists.
-                let place = reader.place().0;
+                let place = reader.stopped_at().0;
                 if let Some(next) = all.into_iter().find(|first| *first > place || (removed && *first == place)) {
                     at = next;
                     continue;

@@ -29,7 +29,7 @@ fn bytes(faulty: &Faulty) -> u64 {
     list(&disk(faulty)).unwrap().iter().map(|segment| segment.bytes).sum()
 }
 
-const ALL: Retention = Retention { bytes: u64::MAX, age: i64::MAX, outrun: Outrun::Nothing };
+const ALL: Retention = Retention { bytes: u64::MAX, age: i64::MAX, outrun: Eviction::Nothing };
 
 #[test]
 fn segments_beyond_the_age_limit_are_removed() {
@@ -93,7 +93,7 @@ fn registered_reader_holds_back_retention() {
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
     cursor("ahead", 9).write(&faulty).unwrap();
-    let limits = Retention { bytes: 0, age: HOUR, outrun: Outrun::Nothing };
+    let limits = Retention { bytes: 0, age: HOUR, outrun: Eviction::Nothing };
     let done = writer.retain(&limits, 100 * HOUR).unwrap();
     assert_eq!((done.removed, done.oldest), (3, 4));
     assert_eq!(done.held, [Held { by: Holder::Reader("behind".into()), sequence: 4 }]);
@@ -119,7 +119,7 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
     let faulty = Faulty::default();
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
-    let limits = Retention { bytes: 0, age: i64::MAX, outrun: Outrun::All };
+    let limits = Retention { bytes: 0, age: i64::MAX, outrun: Eviction::All };
     faulty.log();
     let done = writer.retain(&limits, 0).unwrap();
     assert_eq!(done.oldest, 10);
@@ -139,7 +139,7 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
     cursor("late", 11).write(&faulty).unwrap();
     writer.append(&one(11), 0).unwrap();
     writer.commit().unwrap();
-    let done = writer.retain(&Retention { age: 1, bytes: u64::MAX, outrun: Outrun::All }, 100 * HOUR).unwrap();
+    let done = writer.retain(&Retention { age: 1, bytes: u64::MAX, outrun: Eviction::All }, 100 * HOUR).unwrap();
     assert_eq!((done.oldest, done.held.len()), (11, 1));
 }
 
@@ -191,7 +191,7 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
         [&Holder::Snapshot(2), &Holder::Snapshot(3)]
     );
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[3..]);
-    let done = writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Outrun::All }, 20 * HOUR).unwrap();
+    let done = writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Eviction::All }, 20 * HOUR).unwrap();
     assert_eq!((done.outrun.len(), done.restorable), (1, None));
     assert!(snapshots(&disk(&faulty), &keys(None)).unwrap().is_empty());
 }

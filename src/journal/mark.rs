@@ -1,5 +1,5 @@
-//! Reads and writes the mark file, which names the last durable frame of the journal. Each frame says which earlier
-//! frames are durable; only the mark file says so of the newest frame.
+//! Reads and writes the mark file, which names the last durable frame of the journal. Each frame records which earlier
+//! frames are durable. Only the mark file records that the newest frame is durable.
 //!
 //! ```text
 //! mark = "driftmrk"                              8   little endian

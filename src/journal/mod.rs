@@ -7,8 +7,8 @@
 //! A [`Writer`] appends batches, with one fsync for everything that waits. A [`Reader`] returns them, beginning at a
 //! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
 //! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
-//! old segments. It keeps those that a registered reader (see [`Cursor`]) still needs, unless [`Retention::outrun`]
-//! lets the size limit win.
+//! old segments. It keeps those that a registered reader (see [`Cursor`]) still needs, unless the journal is too large
+//! and [`Retention::outrun`] allows their removal.
 //!
 //! A snapshot holds all rows of the source. Its pages lie between the changes that happened while driftless read the
 //! rows. A snapshot and the changes after it restore every later state, up to the next gap.
@@ -66,6 +66,6 @@ pub use inspect::{SegmentInfo, Verified, list, verify_beside};
 pub use reader::{Cut, Given, Reader};
 pub use records::Note;
 pub use recover::Recovered;
-pub use retain::{Held, Holder, Outrun, Retained, Retention, clear};
+pub use retain::{Eviction, Held, Holder, Retained, Retention, clear};
 pub use seek::{Alias, aliases, reached, snapshots, unbroken};
 pub use writer::{OnDamage, Options, Pack, Writer};

@@ -3,7 +3,8 @@
 //! Invariant: a journal holds every change of a partition once, in order. It refuses a batch that begins after the
 //! position that it has reached, and skips changes before that position. A source that is opened again within a
 //! transaction sends the transaction from its beginning. The changes then have the same ordinals (numbers within the
-//! transaction), so the journal knows which of them it has. Where it cannot know, it returns an error.
+//! transaction), so the journal knows which of them it has. If the positions do not show that, the journal returns an
+//! error.
 
 use std::ops::Range;
 
@@ -27,7 +28,7 @@ impl Piece {
     ///
     /// # Errors
     /// PositionLost, when the batch begins after `reached`; Bug, when the positions do not show which part is new.
-    pub(super) fn behind(batch: &Batch, reached: &Position) -> Result<Option<Self>> {
+    pub(super) fn after(batch: &Batch, reached: &Position) -> Result<Option<Self>> {
         let base = batch.base();
         if base > reached {
             return Err(Error::position_lost(format!(
@@ -136,7 +137,7 @@ mod tests {
     /// Returns the part of `batch` that is new after `reached`: its base, and then the part itself, written like
     /// `plan`.
     fn new(batch: &Batch, reached: Position) -> String {
-        match Piece::behind(batch, &reached) {
+        match Piece::after(batch, &reached) {
             Err(error) => format!("{:?}", error.fault()),
             Ok(None) => "nothing".to_owned(),
             Ok(Some(piece)) => {
@@ -195,7 +196,7 @@ mod tests {
     fn pieces_join_without_losing_changes() {
         let read = batch(Position::at("10"), Steps::Ordinal, "a b 20 c 30 d e");
         for reached in [Position::at("10"), Position::at("10").plus(1), Position::at("20")] {
-            let whole = Piece::behind(&read, &reached).unwrap().unwrap();
+            let whole = Piece::after(&read, &reached).unwrap().unwrap();
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
                 let mut at = reached.clone();
@@ -217,7 +218,7 @@ mod tests {
 
     #[test]
     fn gap_error_names_both_positions() {
-        let error = Piece::behind(&batch(Position::at("8"), Steps::Ordinal, ""), &Position::at("5")).unwrap_err();
+        let error = Piece::after(&batch(Position::at("8"), Steps::Ordinal, ""), &Position::at("5")).unwrap_err();
         assert_eq!(error.fault(), Fault::PositionLost);
         assert!(error.to_string().contains("the changes of p between @5 and @8 are missing"), "{error}");
     }

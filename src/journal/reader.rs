@@ -1,9 +1,9 @@
-//! Reads a journal: returns what was written, in the same order. `seek` finds the place where reading begins.
+//! Reads a journal: returns what was written, in the same order. `seek` finds where reading begins.
 //!
 //! Invariant: a reader returns a record only if its frame is sound, and so is every frame that the reader has read
 //! before. No sequence is missing, and the segments were written one after the other. Damaged or missing data is an
-//! error that names the place, and every later call returns it again. A torn tail (a write that a crash cut short) is
-//! the end, and is reported.
+//! error that names segment and offset, and every later call returns it again. A torn tail (a write that a crash cut
+//! short) is the end, and is reported.
 //!
 //! A reader needs memory for one frame as it is on the disk, one unpacked frame, and the caller's batch. A large run
 //! comes in pieces.
@@ -14,7 +14,7 @@ use super::crypt::Keys;
 use super::files::Disk;
 use super::format::{Salt, segment_name};
 use super::mark::Mark;
-use super::records::{self, Note, Record, Run, Standing, Tables};
+use super::records::{self, JournalState, Note, Record, Run, Tables};
 use super::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, Checkpoint, Micros, PartitionId, Position, Table};
@@ -42,26 +42,26 @@ pub enum Given {
     Page(u64),
     /// An event that readers must know about, such as a gap.
     Note(Note),
-    /// There is nothing more to read, so far.
+    /// The reader has reached the current end of the journal.
     End,
     /// There is nothing more to read, and the last write is incomplete. Frames up to [`super::Writer::durable`] are
     /// never incomplete.
     Torn(Cut),
 }
 
-/// A place between two frames, with everything that a reader needs to continue there.
+/// The saved state of a reader between two frames. A new reader can continue from it.
 #[derive(Clone)]
-pub(super) struct Aside {
+pub(super) struct ResumePoint {
     /// The sequence of the segment's first frame.
     first: u64,
     at: u64,
     next: u64,
     link: Option<(Salt, String)>,
     tables: Tables,
-    pub(super) standing: Standing,
+    pub(super) state: JournalState,
 }
 
-/// Reads a journal, with or without a writer at work.
+/// Reads a journal, even while a writer appends to it.
 pub struct Reader {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) keys: Keys,
@@ -83,12 +83,12 @@ pub struct Reader {
     begins: bool,
     /// The sequence of the next frame.
     next: u64,
-    pub(super) standing: Standing,
+    pub(super) state: JournalState,
     /// The consumer's checkpoint when reading began, if it is known; `None` after a gap. The first run of each
     /// partition must continue from there.
     pub(super) from: Option<Checkpoint>,
     /// The error for the damage that was found. Every later call returns it again.
-    stuck: Option<String>,
+    sticky_error: Option<String>,
 }
 
 impl Reader {
@@ -108,45 +108,46 @@ impl Reader {
             before: None,
             begins: false,
             next: first,
-            standing: Standing::default(),
+            state: JournalState::default(),
             from: None,
-            stuck: None,
+            sticky_error: None,
         }
     }
 
-    /// Returns the place of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
+    /// Returns the state of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
     /// frames.
-    pub(super) fn aside(&self) -> Option<Aside> {
-        let segment = self.segment.as_ref().filter(|_| self.is_idle() && !self.begins && self.stuck.is_none())?;
-        Some(Aside {
+    pub(super) fn resume_point(&self) -> Option<ResumePoint> {
+        let segment =
+            self.segment.as_ref().filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
+        Some(ResumePoint {
             first: segment.head().first,
             at: segment.at(),
             next: self.next,
             link: self.link.clone(),
             tables: self.tables.clone(),
-            standing: self.standing.clone(),
+            state: self.state.clone(),
         })
     }
 
-    /// Creates a reader that continues at `mark`, the place of an earlier reader.
+    /// Creates a reader that continues at `point`, where an earlier reader stopped.
     ///
     /// # Errors
     /// As [`Reader::next`]; PositionLost, when retention removed the segment.
-    pub(super) fn resume(disk: Arc<dyn Disk>, keys: Keys, mark: &Aside) -> Result<Self> {
-        let name = segment_name(mark.first);
-        let Some(mut segment) = Segment::open(&*disk, mark.first, Some(&keys))? else {
+    pub(super) fn resume(disk: Arc<dyn Disk>, keys: Keys, point: &ResumePoint) -> Result<Self> {
+        let name = segment_name(point.first);
+        let Some(mut segment) = Segment::open(&*disk, point.first, Some(&keys))? else {
             return Err(damaged(&name, 0, "its header is incomplete"));
         };
-        segment.go_to(mark.at, mark.next);
-        let (link, tables, standing) = (mark.link.clone(), mark.tables.clone(), mark.standing.clone());
-        let reader = Self::at_segment(disk, keys, mark.next);
-        Ok(Self { segment: Some(segment), link, tables, standing, ..reader })
+        segment.go_to(point.at, point.next);
+        let (link, tables, state) = (point.link.clone(), point.tables.clone(), point.state.clone());
+        let reader = Self::at_segment(disk, keys, point.next);
+        Ok(Self { segment: Some(segment), link, tables, state, ..reader })
     }
 
     /// Returns the position up to which each partition was returned. Before the first run of a partition, this is its
     /// position where reading began.
     pub fn reached(&self) -> &Checkpoint {
-        &self.standing.reached
+        &self.state.reached
     }
 
     /// Returns the tables that the current segment has defined so far.
@@ -156,7 +157,7 @@ impl Reader {
 
     /// Returns the latest commit time in the frames read so far, and in those before them.
     pub(super) fn latest(&self) -> Micros {
-        self.standing.latest
+        self.state.latest
     }
 
     /// Returns the sequence of the last frame that was read. Before the first read, this is one less than the sequence
@@ -176,8 +177,8 @@ impl Reader {
     }
 
     /// Returns the last frame that the last fsync made durable, from the mark file. A reader in another process may
-    /// read up to there. Without a mark file, returns `u64::MAX`: the reader may read everything, and the end may be a
-    /// write that is under way.
+    /// read up to there. Without a mark file, returns `u64::MAX`: the reader may read everything, but the last write
+    /// may be incomplete.
     pub fn settled(disk: &dyn Disk) -> u64 {
         // Read the file twice if necessary: the writer may be overwriting it.
         Mark::read(disk).or_else(|| Mark::read(disk)).map_or(u64::MAX, |mark| mark.sequence)
@@ -192,30 +193,30 @@ impl Reader {
     /// later call fails again. PositionLost, when retention removed the next frame, or, after
     /// [`Reader::at_checkpoint`], when a partition does not continue from the consumer's checkpoint.
     pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Given> {
-        if let Some(stuck) = &self.stuck {
-            return Err(Error::corrupt(stuck.clone()));
+        if let Some(sticky_error) = &self.sticky_error {
+            return Err(Error::corrupt(sticky_error.clone()));
         }
         let given = self.step(batch, fill, through);
         if let Err(error) = &given
             && error.fault() == Fault::Corrupt
             && !self.is_idle()
         {
-            self.stuck = Some(error.to_string());
+            self.sticky_error = Some(error.to_string());
         }
         given
     }
 
     fn step(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Given> {
-        // The search for the starting place may have read one frame further than `through`.
+        // The initial seek may have read one frame further than `through`.
         if !self.is_idle() && self.sequence() > through {
             return Ok(Given::End);
         }
         loop {
             if let Some(mut run) = self.run.take() {
                 let done = run.fill(&self.records, &mut self.used, &self.tables, batch, fill);
-                let (done, snapshot) = (self.told(done)?, run.snapshot);
+                let (done, snapshot) = (self.with_location(done)?, run.snapshot);
                 if snapshot.is_none() {
-                    self.standing.reached.advance(&run.partition, &run.base);
+                    self.state.reached.advance(&run.partition, &run.base);
                 }
                 self.run = (!done).then_some(run);
                 return Ok(snapshot.map_or(Given::Run, Given::Page));
@@ -240,37 +241,37 @@ impl Reader {
     pub(super) fn rewind(&mut self) {
         (self.used, self.run) = (self.record, None);
         if let Some((partition, position)) = self.before.take() {
-            self.standing.reached.retain(|known| *known != partition);
+            self.state.reached.retain(|known| *known != partition);
             if let Some(position) = position {
-                self.standing.reached.advance(&partition, &position);
+                self.state.reached.advance(&partition, &position);
             }
         }
     }
 
     /// Returns the state of the journal at the beginning of the segment where this reader is, or `None` if the segment
     /// has no sound frame yet.
-    pub(super) fn prologue(mut self) -> Result<Option<Standing>> {
+    pub(super) fn initial_state(mut self) -> Result<Option<JournalState>> {
         if self.advance()?.is_some() {
             return Ok(None);
         }
         let decoded = records::decode(&self.records, &mut self.used, &mut self.tables);
-        match self.told(decoded)? {
-            Record::Standing(standing) => Ok(Some(standing)),
-            _ => self.told(Err(Error::corrupt("a record of this type is not allowed here"))),
+        match self.with_location(decoded)? {
+            Record::State(state) => Ok(Some(state)),
+            _ => self.with_location(Err(Error::corrupt("a record of this type is not allowed here"))),
         }
     }
 
     /// Returns where reading stopped: the segment's first sequence, the offset at which its last sound frame ends, and
     /// that frame's sequence.
-    pub(super) fn place(&self) -> (u64, u64, u64) {
+    pub(super) fn stopped_at(&self) -> (u64, u64, u64) {
         match &self.segment {
             None => (self.next, 0, self.next - 1),
-            Some(segment) if self.stuck.is_some() => (segment.head().first, self.frame, self.next - 2),
+            Some(segment) if self.sticky_error.is_some() => (segment.head().first, self.frame, self.next - 2),
             Some(segment) => (segment.head().first, segment.at(), self.next - 1),
         }
     }
 
-    /// Returns the salt of the segment that holds the last frame. An empty segment does not count: it may be replaced.
+    /// Returns the salt of the segment that holds the last frame. Skips an empty segment, which a writer may replace.
     pub(super) fn salt(&self) -> Salt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
         let own = self.segment.as_ref().map(Segment::head).filter(|head| head.first < self.next);
@@ -279,25 +280,25 @@ impl Reader {
 
     fn take(&mut self) -> Result<Option<Note>> {
         let decoded = records::decode(&self.records, &mut self.used, &mut self.tables);
-        match (self.told(decoded)?, std::mem::take(&mut self.begins)) {
-            (Record::Standing(standing), true) => {
-                let differs = self.link.is_some() && standing.reached != self.standing.reached;
+        match (self.with_location(decoded)?, std::mem::take(&mut self.begins)) {
+            (Record::State(state), true) => {
+                let differs = self.link.is_some() && state.reached != self.state.reached;
                 if differs {
-                    return self.told(Err(Error::corrupt(
+                    return self.with_location(Err(Error::corrupt(
                         "the segment does not begin at the positions where the previous one ended",
                     )));
                 }
                 // `advance` has already counted the commit times of this frame. Keep the later time.
-                let latest = standing.latest.max(self.standing.latest);
-                self.standing = Standing { latest, ..standing };
+                let latest = state.latest.max(self.state.latest);
+                self.state = JournalState { latest, ..state };
                 Ok(None)
             }
-            (Record::Standing(_), false) | (_, true) => {
-                self.told(Err(Error::corrupt("a record of this type is not allowed here")))
+            (Record::State(_), false) | (_, true) => {
+                self.with_location(Err(Error::corrupt("a record of this type is not allowed here")))
             }
             (Record::Run(run), false) => {
                 self.joins(&run)?;
-                let known = &self.standing.reached;
+                let known = &self.state.reached;
                 let at = known.names(&run.partition).then(|| known.get(&run.partition).clone());
                 self.before = run.snapshot.is_none().then(|| (run.partition.clone(), at));
                 self.run = Some(run);
@@ -305,7 +306,7 @@ impl Reader {
             }
             (Record::Note(note), false) => {
                 self.before = None;
-                self.standing.apply(&note, self.next - 1);
+                self.state.apply(&note, self.next - 1);
                 let (Note::Gap { lost, .. }, Some(from)) = (&note, &self.from) else { return Ok(Some(note)) };
                 if lost.iter().all(|(partition, at)| from.get(partition) > at) {
                     // The consumer is past the gap already.
@@ -323,13 +324,13 @@ impl Reader {
             return Ok(());
         }
         let (partition, base) = (&run.partition, &run.base);
-        if self.standing.reached.names(partition) {
-            let at = self.standing.reached.get(partition);
+        if self.state.reached.names(partition) {
+            let at = self.state.reached.get(partition);
             if base <= at {
                 return Ok(());
             }
             let text = format!("changes of {partition} between {at} and {base} are missing, and no gap is recorded");
-            return self.told(Err(Error::corrupt(text)));
+            return self.with_location(Err(Error::corrupt(text)));
         }
         match &self.from {
             Some(from) if base > from.get(partition) => {
@@ -343,8 +344,8 @@ impl Reader {
         }
     }
 
-    /// Adds the place of the current frame to an error in its records.
-    fn told<T>(&self, result: Result<T>) -> Result<T> {
+    /// Adds the segment, offset and sequence of the current frame to an error.
+    fn with_location<T>(&self, result: Result<T>) -> Result<T> {
         let name = self.segment.as_ref().map_or("", Segment::name);
         let (at, sequence) = (self.frame, self.next - 1);
         result.map_err(|error| error.during(format!("read journal segment {name} at byte {at}, frame {sequence}")))
@@ -367,7 +368,7 @@ impl Reader {
             match segment.next(&*self.disk, &mut self.records) {
                 Ok(Found::Frame(head)) => {
                     (self.frame, self.next) = (at, self.next + 1);
-                    self.standing.latest = self.standing.latest.max(head.latest);
+                    self.state.latest = self.state.latest.max(head.latest);
                     return Ok(None);
                 }
                 Ok(Found::Torn(bytes)) => {

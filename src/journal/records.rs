@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
-use super::codec::{Definition, Head, Line, Place, Snapshot, Stop, broken, kind, put, put_places, take, take_places};
+use super::codec::{
+    Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, broken, kind, put, put_checkpoint, take,
+    take_checkpoint,
+};
 use super::pieces::Piece;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
@@ -18,14 +21,14 @@ const SNAPSHOTS_MAX: usize = 1000;
 /// An event that the journal records beside the changes and the snapshots' items.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// Changes are missing here. What follows does not continue from the earlier positions of the partitions in `lost`.
+    /// Changes are missing here. The partitions in `lost` do not continue from their earlier positions.
     Gap {
         /// When the gap was found.
         at: Micros,
         /// Why the changes are missing, in one sentence.
         why: String,
-        /// The last position of each affected partition before the gap. These partitions begin anew, or never appear
-        /// again.
+        /// The last position of each affected partition before the gap. After the gap, each partition restarts at any
+        /// position or never appears again.
         lost: Checkpoint,
     },
     /// The journal forgets these partitions, which have ended.
@@ -51,24 +54,24 @@ pub enum Note {
         /// beginning up to this head, are the state at this head. Empty if the snapshot was given up.
         head: Checkpoint,
     },
-    /// The source was told that it may forget everything up to these positions.
+    /// driftless allowed the source to discard its history up to these positions.
     Released(Checkpoint),
 }
 
-/// The state of a journal after one of its records: the result of that record and all earlier ones.
+/// A summary of a journal up to some record: positions, latest commit time and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(super) struct Standing {
+pub(super) struct JournalState {
     /// The position that each partition has reached.
     pub(super) reached: Checkpoint,
     /// The latest known commit time so far.
     pub(super) latest: Micros,
     /// The number of the last snapshot that was begun.
     pub(super) last_snapshot: u64,
-    /// The complete snapshots, oldest first, and then the one that is being written, whose `ended` is 0.
+    /// The snapshots, oldest first. The last one may be unfinished; then its `ended` is 0.
     pub(super) snapshots: Vec<Snapshot>,
 }
 
-impl Standing {
+impl JournalState {
     /// Updates the state with `note`, which is in the frame `sequence`.
     pub(super) fn apply(&mut self, note: &Note, sequence: u64) {
         match note {
@@ -77,7 +80,7 @@ impl Standing {
                 // Changes that happened during the current snapshot are missing, so it can never become complete.
                 self.give_up();
             }
-            Note::Forgot(places) => self.reached.retain(|partition| !places.names(partition)),
+            Note::Forgot(positions) => self.reached.retain(|partition| !positions.names(partition)),
             Note::Began { snapshot, at, .. } => {
                 self.give_up();
                 self.last_snapshot = *snapshot;
@@ -150,7 +153,7 @@ impl Tables {
         }
     }
 
-    /// Adds the table of a `definition`. A reader that went back may read a definition again. Then it must be the same.
+    /// Adds the table of a `definition`. A rewound reader may see a definition twice; both must be equal.
     fn define(&mut self, definition: &Definition<'_>) -> Result<()> {
         let number = definition.number as usize;
         match self.0.get(number) {
@@ -193,10 +196,10 @@ pub(super) fn encode_run(
     let marks = &batch.marks()[piece.marks.clone()];
     put(
         out,
-        Head {
+        RunHead {
             partition: batch.partition.as_str(),
             steps: steps_number(batch.steps),
-            base: Place::of(&piece.base),
+            base: StoredPosition::of(&piece.base),
             tables: fresh.len() as u32,
             marks: marks.len() as u32,
             rows: piece.rows.len() as u32,
@@ -206,7 +209,8 @@ pub(super) fn encode_run(
         put(out, Definition { number, name: &table.name, shape: &table.shape });
     }
     for mark in marks {
-        put(out, Stop { changes: (mark.changes - piece.rows.start) as u32, upto: Place::of(&mark.upto) });
+        let changes = (mark.changes - piece.rows.start) as u32;
+        put(out, StoredMark { changes, upto: StoredPosition::of(&mark.upto) });
     }
     let mut last = 0;
     for index in piece.rows.clone() {
@@ -216,7 +220,7 @@ pub(super) fn encode_run(
             last = found.expect("a batch must list the tables of all its rows");
         }
         span.meet(row.at);
-        let mut line = Line {
+        let mut line = StoredRow {
             op: op_number(row.op),
             fresh: row.fresh,
             table: numbers[last].1,
@@ -257,11 +261,11 @@ fn op_number(op: Op) -> u8 {
 }
 
 /// Appends the first record of a segment, which holds the state of the journal.
-pub(super) fn encode_standing(out: &mut Vec<u8>, standing: &Standing) {
-    put(out, kind::STANDING);
-    put_places(out, &standing.reached);
-    put(out, (standing.latest, standing.last_snapshot, standing.snapshots.len() as u32));
-    for snapshot in &standing.snapshots {
+pub(super) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
+    put(out, kind::STATE);
+    put_checkpoint(out, &state.reached);
+    put(out, (state.latest, state.last_snapshot, state.snapshots.len() as u32));
+    for snapshot in &state.snapshots {
         put(out, *snapshot);
     }
 }
@@ -270,23 +274,23 @@ pub(super) fn encode_note(out: &mut Vec<u8>, note: &Note) {
     match note {
         Note::Gap { at, why, lost } => {
             put(out, (kind::GAP, *at, why.as_str()));
-            put_places(out, lost);
+            put_checkpoint(out, lost);
         }
-        Note::Forgot(places) => {
+        Note::Forgot(positions) => {
             put(out, kind::FORGOT);
-            put_places(out, places);
+            put_checkpoint(out, positions);
         }
         Note::Began { snapshot, at, head } => {
             put(out, (kind::BEGAN, *snapshot, *at));
-            put_places(out, head);
+            put_checkpoint(out, head);
         }
         Note::Ended { snapshot, at, whole, head } => {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
-            put_places(out, head);
+            put_checkpoint(out, head);
         }
-        Note::Released(places) => {
+        Note::Released(positions) => {
             put(out, kind::RELEASED);
-            put_places(out, places);
+            put_checkpoint(out, positions);
         }
     }
 }
@@ -296,8 +300,8 @@ pub(super) enum Record {
     /// A run, or a page of a snapshot. [`Run::fill`] reads its changes piece by piece.
     Run(Run),
     /// The first record of a segment.
-    Standing(Standing),
-    /// Any other record.
+    State(JournalState),
+    /// An event, such as a gap.
     Note(Note),
 }
 
@@ -315,29 +319,29 @@ pub(super) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
             let snapshot = take(rest)?;
             Record::Run(Run::decode(records, rest, tables, Some(snapshot))?)
         }
-        kind::STANDING => {
-            let reached = take_places(rest)?;
+        kind::STATE => {
+            let reached = take_checkpoint(rest)?;
             let (latest, last_snapshot, count): (Micros, u64, u32) = take(rest)?;
-            let mut standing = Standing { reached, latest, last_snapshot, snapshots: Vec::new() };
+            let mut state = JournalState { reached, latest, last_snapshot, snapshots: Vec::new() };
             for _ in 0..count {
-                standing.snapshots.push(take(rest)?);
+                state.snapshots.push(take(rest)?);
             }
-            Record::Standing(standing)
+            Record::State(state)
         }
         kind::GAP => {
             let (at, why): (Micros, &str) = take(rest)?;
-            Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_places(rest)? })
+            Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_checkpoint(rest)? })
         }
-        kind::FORGOT => Record::Note(Note::Forgot(take_places(rest)?)),
+        kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;
-            Record::Note(Note::Began { snapshot, at, head: take_places(rest)? })
+            Record::Note(Note::Began { snapshot, at, head: take_checkpoint(rest)? })
         }
         kind::ENDED => {
             let (snapshot, at, whole) = take(rest)?;
-            Record::Note(Note::Ended { snapshot, at, whole, head: take_places(rest)? })
+            Record::Note(Note::Ended { snapshot, at, whole, head: take_checkpoint(rest)? })
         }
-        kind::RELEASED => Record::Note(Note::Released(take_places(rest)?)),
+        kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
         _ => return Err(broken("a record has an unknown type")),
     };
     *used = records.len() - bytes.len();
@@ -365,7 +369,7 @@ pub(super) struct Run {
 
 impl Run {
     fn decode(records: &[u8], rest: &mut &[u8], tables: &mut Tables, snapshot: Option<u64>) -> Result<Self> {
-        let head: Head<'_> = take(rest)?;
+        let head: RunHead<'_> = take(rest)?;
         let steps = match head.steps {
             0 => Steps::Ordinal,
             1 => Steps::Key,
@@ -383,7 +387,7 @@ impl Run {
         // Marks come before the rows, but a batch needs them between the rows. So [`Run::fill`] reads the marks again
         // as it reads the rows.
         for _ in 0..head.marks {
-            take::<Stop<'_>>(rest)?;
+            take::<StoredMark<'_>>(rest)?;
         }
         let partition = PartitionId::new(head.partition);
         Ok(Self { partition, snapshot, steps, base, marks, marks_left: head.marks, row: 0, rows: head.rows })
@@ -437,12 +441,12 @@ impl Run {
             return Ok(None);
         }
         let mut bytes = &records[self.marks..];
-        let stop: Stop<'_> = take(&mut bytes)?;
+        let stop: StoredMark<'_> = take(&mut bytes)?;
         Ok(Some((stop.changes, stop.upto.position()?, records.len() - bytes.len())))
     }
 }
 
-fn fill_row(line: &Line<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
+fn fill_row(line: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
     let op = match line.op {
         0 => Op::Put,
         1 => Op::Patch,

@@ -12,22 +12,21 @@ use super::files::{Disk, failed};
 use super::format::{Salt, segment_name};
 use super::mark::Mark;
 use super::reader::{Cut, Given, Reader};
-use super::records::Standing;
+use super::records::JournalState;
 use super::segment::{head_of, remove_segment, segments, unreadable};
 use super::writer::{OnDamage, Options};
 use crate::error::{Error, Fault, Result};
 use crate::model::Checkpoint;
 
-/// What was found when a journal was opened.
+/// The result of crash recovery, which runs when a writer opens a journal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Recovered {
     /// The sequence of the oldest frame that is left; `last` + 1 if there is none.
     pub oldest: u64,
     /// The sequence of the last frame; 0 if there is none.
     pub last: u64,
-    /// The position that each partition has reached. After a power loss that also took the mark file, only these
-    /// positions show whether whole frames are missing at the end: compare them with what the source was told to
-    /// forget.
+    /// The position that each partition has reached. If a power loss destroyed the mark file, compare these positions
+    /// with those released at the source. Nothing else shows whether frames are missing at the end.
     pub reached: Checkpoint,
     /// The incomplete end that a crash had left. It has been removed, and was never durable.
     pub cut: Option<Cut>,
@@ -46,7 +45,7 @@ const PIECE: usize = 1 << 20;
 /// # Errors
 /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is full;
 /// Corrupt, when the newest segment is damaged and may not be cut.
-pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, Standing, Salt)> {
+pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
     remove_unnamed(&**disk)?;
     let mut found = Recovered::default();
     let mut damaged = None;
@@ -55,15 +54,15 @@ pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recove
         refuse_other(&**disk, &options.lineage)?;
         settle(&**disk)?;
         match newest(disk, options, &mut found) {
-            Ok((standing, salt)) => {
+            Ok((state, salt)) => {
                 found.damage = damaged;
                 let oldest = segments(&**disk)?.first().copied();
                 found.oldest = oldest.filter(|first| *first <= found.last).unwrap_or(found.last + 1);
-                let whole = standing.whole().filter(|snapshot| snapshot.began >= found.oldest);
+                let whole = state.whole().filter(|snapshot| snapshot.began >= found.oldest);
                 found.snapshots = whole.copied().collect();
-                return Ok((found, standing, salt));
+                return Ok((found, state, salt));
             }
-            // Cut only once at the same place: if damage is still there, another cut will not remove it.
+            // Cut only once at the same offset: if damage is still there, another cut will not remove it.
             Err((error, place))
                 if error.fault() == Fault::Corrupt
                     && options.on_damage == OnDamage::Cut
@@ -82,14 +81,18 @@ type Place = (u64, u64, u64);
 
 /// Reads the newest segment that holds frames, and cuts off a write that a crash left incomplete. Returns the state of
 /// the journal and the segment's salt.
-fn newest(disk: &Arc<dyn Disk>, options: &Options, found: &mut Recovered) -> Result<(Standing, Salt), (Error, Place)> {
+fn newest(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+    found: &mut Recovered,
+) -> Result<(JournalState, Salt), (Error, Place)> {
     let nowhere = |error| (error, (1, 0, 0));
     let all = segments(&**disk).map_err(nowhere)?;
     // The newest segment may be empty. Then the previous one tells how far the journal reaches.
     let candidates = all.iter().rev().copied().take(2);
     for first in candidates.chain(all.is_empty().then_some(1)) {
         let mut reader = Reader::at_segment(Arc::clone(disk), options.keys.clone(), first);
-        let end = reader.pass(u64::MAX, |_, _| false).map_err(|error| (error, reader.place()))?;
+        let end = reader.skip_until(u64::MAX, |_, _| false).map_err(|error| (error, reader.stopped_at()))?;
         if let (Some(Given::Torn(cut)), None) = (end, &found.cut) {
             cut_torn(&**disk, &cut).map_err(nowhere)?;
             found.cut = Some(cut);
@@ -97,12 +100,12 @@ fn newest(disk: &Arc<dyn Disk>, options: &Options, found: &mut Recovered) -> Res
         if reader.sequence() >= first {
             (found.last, found.reached) = (reader.sequence(), reader.reached().clone());
             let salt = reader.salt();
-            return Ok((reader.standing, salt));
+            return Ok((reader.state, salt));
         }
     }
     // There is no frame. If a segment was begun, the next frame gets the number in that segment's name.
     found.last = all.last().map_or(0, |first| first - 1);
-    Ok((Standing::default(), Salt::default()))
+    Ok((JournalState::default(), Salt::default()))
 }
 
 fn refuse_other(disk: &dyn Disk, lineage: &str) -> Result<()> {
@@ -170,7 +173,7 @@ fn cut_torn(disk: &dyn Disk, cut: &Cut) -> Result<()> {
 }
 
 /// Cuts off everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Begins at the
-/// end of the journal, so that a crash on the way leaves no hole.
+/// end of the journal, so that a crash on the way leaves no missing frames between segments.
 fn cut_damage(disk: &dyn Disk, (segment, at, last): Place) -> Result<()> {
     for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment) {
         remove_segment(disk, first)?;

@@ -1,10 +1,10 @@
 //! Retention: limits a journal by size and age, and never silently removes what is still needed.
 //!
-//! Invariant: retention removes whole segments, one at a time, the oldest first. So there is never a hole between the
-//! remaining segments. Retention keeps what registered readers need, and one snapshot: the one that restores the oldest
-//! instant within the age, or, if the journal is too large, the newest one. [`Retained`] reports, as an alarm, which
-//! readers and snapshots need segments beyond the limits. A reader is *outrun* when retention removes frames that the
-//! reader needs. That happens only if [`Retention::outrun`] lets the size limit win. Retention then records which
+//! Invariant: retention removes whole segments, one at a time, the oldest first. So the remaining segments are
+//! contiguous. Retention keeps what registered readers need. It also keeps the snapshot that restores the oldest
+//! instant within the age limit. If the journal is too large, it keeps the newest snapshot instead. [`Retained`]
+//! reports which readers and snapshots need segments beyond the limits. A reader is *outrun* when retention removes
+//! frames that the reader needs. That happens only if [`Retention::outrun`] allows it. Retention then records which
 //! readers are outrun before it removes anything.
 
 use super::codec::Snapshot;
@@ -25,12 +25,12 @@ pub struct Retention {
     /// The age at which segments are removed, in microseconds.
     pub age: Micros,
     /// Which snapshots and readers may lose segments that they need when the journal is larger than `bytes`.
-    pub outrun: Outrun,
+    pub outrun: Eviction,
 }
 
-/// What retention may sacrifice to the size limit.
+/// Which needed data retention may remove to stay within the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outrun {
+pub enum Eviction {
     /// Nothing: the journal becomes larger than the limit.
     Nothing,
     /// Snapshots: some past states cannot be restored any more. No reader loses anything.
@@ -39,7 +39,7 @@ pub enum Outrun {
     All,
 }
 
-/// A reader or a snapshot that needs segments beyond the limits.
+/// A reader or a snapshot that needs segments which are too old or exceed the size limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// The registered reader with this name.
@@ -48,7 +48,7 @@ pub enum Holder {
     Snapshot(u64),
 }
 
-/// A [`Holder`], with the first frame that it needs.
+/// A reader or snapshot that holds back retention, and the first frame that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The reader or the snapshot.
@@ -72,11 +72,11 @@ pub struct Retained {
     pub restorable: Option<Micros>,
     /// The readers and snapshots that still need segments beyond the limits. Callers should warn about them.
     pub held: Vec<Held>,
-    /// The readers and snapshots that were outrun: segments that they needed are gone. Callers should report an error.
+    /// The readers and snapshots that lost segments which they needed. Callers should report an error.
     pub outrun: Vec<Held>,
 }
 
-impl Outrun {
+impl Eviction {
     fn takes(self, holders: &[Held]) -> bool {
         match self {
             Self::Nothing => false,
@@ -108,7 +108,7 @@ impl Writer {
         let disk = &*back.disk;
         let horizon = now.saturating_sub(retention.age);
         let (all, mut left) = closed(disk, self.durable())?;
-        let mut snapshots = self.front().standing.snapshots.clone();
+        let mut snapshots = self.front().state.snapshots.clone();
         let mut readers = Cursor::all(disk)?;
         readers.retain(|reader| !reader.outrun);
         let mut done = Retained::default();
@@ -126,7 +126,7 @@ impl Writer {
                 done.held.retain(|held| too_much || matches!(held.by, Holder::Reader(_)));
                 break;
             }
-            // The age requires this snapshot, but the size limit does not allow it.
+            // The age limit would keep this snapshot, but the size limit removes it.
             let lost = as_of(&snapshots, horizon).filter(|lost| {
                 too_much && lost.ended != 0 && lost.began < segment.next && needed.is_none_or(|n| n.id != lost.id)
             });
@@ -152,13 +152,13 @@ impl Writer {
     ///
     /// # Errors
     /// Corrupt, when the beginning of the oldest segment is damaged; Config, when the disk fails.
-    pub fn untold(&self, partitions: Vec<PartitionId>) -> Result<Vec<PartitionId>> {
+    pub fn ended_before_oldest_frame(&self, partitions: Vec<PartitionId>) -> Result<Vec<PartitionId>> {
         let keys = self.front().options.keys.clone();
         let disk = std::sync::Arc::clone(&self.back().disk);
         let Some(oldest) = segments(&*disk)?.first().copied() else { return Ok(Vec::new()) };
-        let Some(standing) = Reader::at_segment(disk, keys, oldest).prologue()? else { return Ok(Vec::new()) };
+        let Some(state) = Reader::at_segment(disk, keys, oldest).initial_state()? else { return Ok(Vec::new()) };
         let reached = &self.reached();
-        let had_ended = |partition: &PartitionId| *standing.reached.get(partition) == Position::End;
+        let had_ended = |partition: &PartitionId| *state.reached.get(partition) == Position::End;
         Ok(partitions.into_iter().filter(|partition| reached.names(partition) && had_ended(partition)).collect())
     }
 
@@ -170,7 +170,7 @@ impl Writer {
     pub fn room(&self, retention: &Retention) -> Result<u64> {
         let back = self.back();
         let disk = &*back.disk;
-        let newest = self.front().standing.whole().next_back().map(|snapshot| snapshot.began);
+        let newest = self.front().state.whole().next_back().map(|snapshot| snapshot.began);
         let readers = Cursor::all(disk)?.into_iter().filter(|reader| !reader.outrun).map(|reader| reader.sequence);
         let needed = readers.chain(newest).min().unwrap_or(u64::MAX);
         let all = segments(disk)?;
@@ -180,8 +180,8 @@ impl Writer {
     }
 }
 
-/// Removes all files but the lock from a journal that no process uses. Begins with the oldest segment. So if the
-/// removal is interrupted, the end is left, which says how far the journal reached.
+/// Removes all files but the lock from a journal that no process uses. Begins with the oldest segment. So after an
+/// interruption, the newest segment still shows how far the journal reached.
 ///
 /// # Errors
 /// Config, when the disk fails.
@@ -214,8 +214,7 @@ fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<Closed>, u64)> {
     Ok((found, sum))
 }
 
-/// Returns the snapshot without which nothing could be restored: the newest complete one, or else the one that is being
-/// written.
+/// Returns the newest complete snapshot, or else the unfinished one. Without it, nothing could be restored.
 fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
     snapshots.iter().rev().find(|snapshot| snapshot.ended != 0).or(snapshots.last())
 }

@@ -1,16 +1,17 @@
-//! Finds the place in a journal where reading begins: by sequence, position, checkpoint or time.
+//! Positions a reader in a journal: by sequence, position, checkpoint or time.
 //!
 //! The format itself is the index, so no index file can be out of date. Segments are named by sequence. The first
 //! record of each segment holds the position of each partition and the latest commit time so far. Frames hold their
-//! times unencrypted. Invariant: a place that does not exist is never mistaken for the beginning or the end.
+//! times unencrypted. Invariant: if the target does not exist, a seek fails and never falls back to the beginning or
+//! the end.
 
 use std::sync::Arc;
 
 use super::codec::Snapshot;
 use super::crypt::Keys;
 use super::files::Disk;
-use super::reader::{Aside, Given, Reader};
-use super::records::{self, Note, Standing};
+use super::reader::{Given, Reader, ResumePoint};
+use super::records::{self, JournalState, Note};
 use super::segment::{Found, Segment, segments};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Micros, PartitionId, Position};
@@ -22,7 +23,7 @@ impl Reader {
     /// Creates a reader that begins at the frame `sequence`. The very first frame has sequence 1.
     ///
     /// # Errors
-    /// PositionLost, when the frame is no longer there, or not there yet; Corrupt, when anything on the way to it is
+    /// PositionLost, when the frame was removed or is not written yet; Corrupt, when anything on the way to it is
     /// damaged.
     pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
         let all = segments(&*disk)?;
@@ -33,7 +34,7 @@ impl Reader {
             )));
         }
         let mut reader = Self::at_segment(disk, keys, first.copied().unwrap_or(1));
-        reader.pass(sequence.saturating_sub(1), |_, _| false)?;
+        reader.skip_until(sequence.saturating_sub(1), |_, _| false)?;
         if reader.sequence() + 1 < sequence {
             let last = reader.sequence();
             return Err(Error::position_lost(format!(
@@ -68,8 +69,8 @@ impl Reader {
         // Later frames hold later positions of a partition. So the position is in the last segment that begins before
         // it.
         for first in all.iter().rev() {
-            let reaches_back = match standing_of(&disk, &keys, *first)? {
-                Some(standing) => standing.reached.names(partition) && standing.reached.get(partition) <= position,
+            let reaches_back = match state_at_segment(&disk, &keys, *first)? {
+                Some(state) => state.reached.names(partition) && state.reached.get(partition) <= position,
                 None => false,
             };
             if !reaches_back && *first != all[0] {
@@ -77,7 +78,7 @@ impl Reader {
             }
             let mut reader = Self::at_segment(disk, keys, *first);
             let mut base = None;
-            reader.pass(u64::MAX, |given, run| {
+            reader.skip_until(u64::MAX, |given, run| {
                 let found = *given == Given::Run && run.partition == *partition && records::reached(run) > *position;
                 if found {
                     base = Some(run.base().clone());
@@ -94,10 +95,10 @@ impl Reader {
         Err(lost())
     }
 
-    /// Creates a reader for a consumer that has everything up to `from`, as [`crate::source::Source::tail`] defines
-    /// that. Skips the first runs, as long as the consumer has them completely. The consumer itself must drop other
-    /// changes that it already has, as a lane does. If `from` does not name a partition, the journal must hold that
-    /// partition from its start. The engine's own partitions in `from`, whose names begin with `!`, do not count.
+    /// Creates a reader that resumes after a consumer's checkpoint `from`, like [`crate::source::Source::tail`]. Skips
+    /// the leading runs that the consumer has completely. The consumer must drop any other duplicates, as a lane does.
+    /// If `from` does not name a partition, the journal must hold that partition from its start. The engine's own
+    /// partitions in `from`, whose names begin with `!`, do not count.
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
@@ -114,19 +115,19 @@ impl Reader {
             return Err(lost(&format!("does not reach {partition} {position}")));
         }
         for first in segments(&*disk)?.into_iter().rev() {
-            let Some(standing) = standing_of(&disk, &keys, first)? else { continue };
-            if begins_behind(&standing.reached, &from, &end) {
+            let Some(state) = state_at_segment(&disk, &keys, first)? else { continue };
+            if begins_too_late(&state.reached, &from, &end) {
                 continue;
             }
             let mut reader = Self::at_segment(disk, keys, first);
-            reader.pass_what_is_had(&from)?;
+            reader.skip_consumed_runs(&from)?;
             return Ok(reader);
         }
         Err(lost("begins later"))
     }
 
-    /// Creates a reader like [`Reader::at_checkpoint`], but continues at `mark` if that place is not after `from`.
-    /// `mark` is the place of an earlier reader for the same consumer.
+    /// Creates a reader like [`Reader::at_checkpoint`], but starts the search at `point`, where the same consumer
+    /// stopped reading earlier. Ignores `point` if it is after `from`.
     ///
     /// # Errors
     /// As [`Reader::at_checkpoint`].
@@ -134,11 +135,11 @@ impl Reader {
         disk: Arc<dyn Disk>,
         keys: Keys,
         from: &Checkpoint,
-        mark: Option<&Aside>,
+        point: Option<&ResumePoint>,
     ) -> Result<Self> {
-        if let Some(mark) = mark.filter(|mark| mark.standing.reached.iter().all(|(p, at)| at <= from.get(p)))
-            && let Ok(mut reader) = Self::resume(Arc::clone(&disk), keys.clone(), mark)
-            && reader.pass_what_is_had(from).is_ok()
+        if let Some(point) = point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
+            && let Ok(mut reader) = Self::resume(Arc::clone(&disk), keys.clone(), point)
+            && reader.skip_consumed_runs(from).is_ok()
         {
             return Ok(reader);
         }
@@ -153,9 +154,9 @@ impl Reader {
     }
 
     /// Skips the runs that a consumer with the checkpoint `from` already has.
-    fn pass_what_is_had(&mut self, from: &Checkpoint) -> Result<()> {
+    fn skip_consumed_runs(&mut self, from: &Checkpoint) -> Result<()> {
         self.from = Some(from.clone());
-        self.pass(u64::MAX, |given, run| match given {
+        self.skip_until(u64::MAX, |given, run| match given {
             Given::Run => !has(from, run),
             Given::Note(note) => matches!(note, Note::Gap { .. }),
             _ => false,
@@ -171,8 +172,8 @@ impl Reader {
     pub fn at_time(disk: Arc<dyn Disk>, keys: Keys, time: Micros) -> Result<Self> {
         let all = segments(&*disk)?;
         for first in all.iter().rev() {
-            let Some(standing) = standing_of(&disk, &keys, *first)? else { continue };
-            if standing.latest >= time {
+            let Some(state) = state_at_segment(&disk, &keys, *first)? else { continue };
+            if state.latest >= time {
                 if *first == all[0] {
                     let text = format!("find a time in the journal: the oldest frame, {first}, may be after that time");
                     return Err(Error::position_lost(text));
@@ -192,9 +193,9 @@ impl Reader {
         Self::at_beginning(disk, keys)
     }
 
-    /// Skips records until `wanted` returns true for one, stops before that record, and returns `None`. If there is no
-    /// such record, stops after the frame `through` or at the end, and returns how reading ended.
-    pub(super) fn pass(
+    /// Stops before the first record that `wanted` accepts, and returns `None`. If there is no such record, stops after
+    /// the frame `through` or at the end, and returns how reading ended.
+    pub(super) fn skip_until(
         &mut self,
         through: u64,
         mut wanted: impl FnMut(&Given, &Batch) -> bool,
@@ -216,7 +217,7 @@ impl Reader {
 /// Returns whether a segment begins too late for a consumer that has everything up to `from`. `reached` holds the
 /// position of each partition where the segment begins, and `end` where the journal ends. An ended partition does not
 /// count if neither `from` nor `end` names it: the journal forgets a partition only when no frame mentions it any more.
-pub(super) fn begins_behind(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
+pub(super) fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
     reached.iter().any(|(partition, position)| {
         let is_over = *position == Position::End && !from.names(partition) && !end.names(partition);
         position > from.get(partition) && !is_over
@@ -231,20 +232,20 @@ fn has(from: &Checkpoint, run: &Batch) -> bool {
 }
 
 /// Returns the state of the journal where the segment `first` begins, or `None` if that segment has no sound frame yet.
-fn standing_of(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Option<Standing>> {
-    Reader::at_segment(Arc::clone(disk), keys.clone(), first).prologue()
+fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Option<JournalState>> {
+    Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
 }
 
 /// Returns the state at the journal's end, from the newest segment that holds frames.
-fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Standing> {
+fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<JournalState> {
     for first in segments(&**disk)?.into_iter().rev().take(2) {
         let mut reader = Reader::at_segment(Arc::clone(disk), keys.clone(), first);
-        reader.pass(u64::MAX, |_, _| false)?;
+        reader.skip_until(u64::MAX, |_, _| false)?;
         if reader.sequence() >= first {
-            return Ok(reader.standing);
+            return Ok(reader.state);
         }
     }
-    Ok(Standing::default())
+    Ok(JournalState::default())
 }
 
 /// Returns the complete snapshots that the journal holds, oldest first.
@@ -253,17 +254,17 @@ fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Standing> {
 /// Corrupt, when the newest segment is damaged.
 pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
     let oldest = segments(&**disk)?.first().copied().unwrap_or(1);
-    let standing = end_of(disk, keys)?;
-    Ok(standing.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
+    let state = end_of(disk, keys)?;
+    Ok(state.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
 }
 
-/// A position that a consumer has and the journal does not. Holds the partition, the journal's last position before the
-/// consumer's, and the consumer's position. Nothing was committed between the two.
+/// Two equivalent positions: (partition, the journal's position, a consumer's later position). The journal lacks the
+/// consumer's position, but the source committed nothing between the two.
 pub type Alias = (PartitionId, Position, Position);
 
-/// Returns the positions in `from` that the journal lacks. A consumer can have some if it once read the source
-/// directly, because a source may report other positions between its transactions each time it is read. Reads the
-/// journal only up to the first mark after each position, and no frame after `through`.
+/// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
+/// source directly: between transactions, a source may report different positions to each reader. Reads the journal
+/// only up to the first mark after each position, and no frame after `through`.
 ///
 /// # Errors
 /// As [`Reader::at_checkpoint`].
@@ -310,13 +311,13 @@ pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64) -> Result<bool> {
     let mut before = Checkpoint::default();
     // A gap ends its segment, and the next segment begins without the lost partitions.
     for first in &all[begin..] {
-        let Some(standing) = standing_of(disk, keys, *first)? else { continue };
+        let Some(state) = state_at_segment(disk, keys, *first)? else { continue };
         // An ended partition may be missing because the journal has forgotten it. That is no gap.
-        let is_lost = |(partition, at): (_, &Position)| *at != Position::End && !standing.reached.names(partition);
+        let is_lost = |(partition, at): (_, &Position)| *at != Position::End && !state.reached.names(partition);
         if before.iter().any(is_lost) {
             return Ok(false);
         }
-        before = standing.reached;
+        before = state.reached;
     }
     Ok(true)
 }

@@ -279,7 +279,7 @@ fn seek_resumes_without_reading_earlier_segments() {
         for left in (0..count).step_by(3) {
             let mut reader = Reader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
             reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
-            let mark = reader.aside().unwrap();
+            let mark = reader.resume_point().unwrap();
             for skipped in 0..count {
                 let from = at("pg/7/1/s", place(skipped));
                 let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&mark)).unwrap();
@@ -290,11 +290,11 @@ fn seek_resumes_without_reading_earlier_segments() {
         assert!(wrote.len() == 40);
     }
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
-    assert!(reader.aside().is_none(), "a reader has no place before its first read");
+    assert!(reader.resume_point().is_none(), "a reader has no place before its first read");
     while reader.sequence() < 75 {
         reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
     }
-    let mark = reader.aside().unwrap();
+    let mark = reader.resume_point().unwrap();
     let name = segment_name(*segments(&faulty).unwrap().last().unwrap());
     let mut bytes = faulty.bytes(&name);
     let early = bytes.len() / 4;

@@ -3,8 +3,7 @@
 //! Invariant: a frame is returned only if all its checksums are right, its sequence is the next one, and it can be
 //! opened. Anything else is the end, a torn tail, or damage. A torn tail is a write that a crash cut short: nothing
 //! after it was ever durable. Damage is an error with the segment's name, the offset and the sequence. A writer may be
-//! at work. So if a place looks like an end or like damage, the reader first finds out what follows the segment, and
-//! then looks again.
+//! appending. So before the reader reports an end or damage, it lists the segments and reads the offset again.
 
 use super::crypt::Keys;
 use super::files::{Disk, DiskFile};
@@ -21,7 +20,7 @@ const SKIM: usize = 4 << 10;
 /// What a reader finds at an offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// A sound frame.
+    /// A valid frame.
     Frame(FrameHead),
     /// The segment ends here, and the next one continues.
     Next,
@@ -51,13 +50,13 @@ pub(super) struct Segment {
     start: u64,
     /// How many bytes to read at a time.
     ahead: usize,
-    /// The length of the file when it was last asked for.
+    /// The cached length of the file.
     length: u64,
 }
 
 impl Segment {
-    /// Opens the segment whose first frame is `first`. Returns `None` if the file ends within the head, so that it
-    /// holds no frame. Without `keys`, call only [`Segment::skim`], which needs none.
+    /// Opens the segment whose first frame is `first`. Returns `None` if the file ends within the segment's head. If
+    /// `keys` is `None`, only [`Segment::skim`] may be called.
     ///
     /// # Errors
     /// Corrupt, for a damaged head; Config, for another version, or a key that the caller did not give; PositionLost,
@@ -109,19 +108,19 @@ impl Segment {
         if let Look::Frame(head) = self.look(out)? {
             return Ok(Found::Frame(head));
         }
-        // Keep this order: ask what is durable, then what follows this segment, then look again. So every durable frame
-        // is found: in this segment by the second look, or else in a segment that follows.
+        // Keep this order: read the mark file, list the segments, then read the offset again. That finds every durable
+        // frame, either here or in a later segment.
         let settled = Mark::read(disk).map_or(0, |mark| mark.sequence);
-        let behind = self.behind(disk)?;
+        let next_segment = self.next_segment(disk)?;
         self.window.clear();
         self.length = 0;
-        match (self.look(out)?, behind) {
+        match (self.look(out)?, next_segment) {
             (Look::Frame(head), _) => Ok(Found::Frame(head)),
             (Look::End, None) if settled < self.next => Ok(Found::End),
             (Look::End, Some(first)) if first == self.next => Ok(Found::Next),
             (Look::End, None) => Err(self.damage(&format!("frames {} to {settled} are missing at its end", self.next))),
-            (Look::End, Some(first)) => Err(self.hole(disk, first)),
-            (Look::Broken, None) if settled < self.next => self.judge(),
+            (Look::End, Some(first)) => Err(self.discontinuity(disk, first)),
+            (Look::Broken, None) if settled < self.next => self.classify_broken_frame(),
             (Look::Broken, _) => Err(self.damage(&format!("frame {} is damaged", self.next))),
         }
     }
@@ -167,13 +166,13 @@ impl Segment {
     }
 
     /// Returns the first sequence of the next segment, if there is one.
-    fn behind(&self, disk: &dyn Disk) -> Result<Option<u64>> {
+    fn next_segment(&self, disk: &dyn Disk) -> Result<Option<u64>> {
         let first = self.head().first;
         Ok(segments(disk)?.into_iter().find(|other| *other > first))
     }
 
     /// Decides what a broken frame at the end of the journal means: damage if it was durable once, else a torn tail.
-    fn judge(&mut self) -> Result<Found> {
+    fn classify_broken_frame(&mut self) -> Result<Found> {
         let length = self.file_length()?;
         // Read the bytes from the file again: opening a frame has decrypted them in memory.
         self.window.clear();
@@ -187,8 +186,8 @@ impl Segment {
         Ok(Found::Torn(length.saturating_sub(self.at)))
     }
 
-    /// Returns the error that says why the next segment, whose first frame is `first`, does not continue this one.
-    fn hole(&self, disk: &dyn Disk, first: u64) -> Error {
+    /// Returns the error for a next segment that begins at the wrong frame, `first`.
+    fn discontinuity(&self, disk: &dyn Disk, first: u64) -> Error {
         let next = self.next;
         let removed = segments(disk).is_ok_and(|all| !all.contains(&self.head().first));
         if removed {

@@ -107,7 +107,7 @@ pub(super) fn rest(mut reader: Reader) -> Everything {
 
 /// Reads a whole journal, up to the frame `through`, and returns what is wrong with it.
 pub(super) fn verify(faulty: &Faulty, through: u64) -> Verified {
-    inspect::judge(&disk(faulty), &keys(None), through, false).unwrap()
+    inspect::verify_through(&disk(faulty), &keys(None), through, false).unwrap()
 }
 
 /// Appends `count` batches of one change each to the end of the journal, and returns them as text. Each is durable
@@ -461,7 +461,7 @@ fn reader_stays_correct_beside_an_active_writer() {
                     writer.commit().unwrap();
                 }
                 if number % 50 == 49 {
-                    writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Outrun::Nothing }, 0).unwrap();
+                    writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Eviction::Nothing }, 0).unwrap();
                 }
             }
             writer.commit().unwrap();

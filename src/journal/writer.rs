@@ -1,8 +1,8 @@
 //! Appends to a journal. Many callers may append at once, and one fsync makes all waiting data durable.
 //!
-//! Invariant: [`Writer::durable`] never names a frame that a power loss could take. To make its data durable, a caller
-//! writes to the disk itself, or waits for the caller that is writing. Each write includes everything that was appended
-//! during the previous one. New frames are made while others are being written. Each writer begins a new segment, and
+//! Invariant: every frame up to [`Writer::durable`] survives a power loss. To make its data durable, a caller writes to
+//! the disk itself, or waits for the caller that is writing. Each write includes everything that was appended during
+//! the previous one. New frames are made while others are being written. Each writer begins a new segment, and
 //! continues the sequence numbers of the last one. The functions block: do not call them from an async task. They start
 //! no thread and read no clock.
 
@@ -24,11 +24,11 @@ use crate::model::{Batch, Checkpoint, Micros, PartitionId};
 /// Which frames are packed (compressed).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pack {
-    /// Frames that can be packed without delaying the writer.
+    /// Compress a frame only if that does not delay the writer.
     WherePays,
-    /// All frames that packing makes smaller.
+    /// Compress every frame that becomes smaller.
     Always,
-    /// No frame.
+    /// Compress nothing.
     Never,
 }
 
@@ -53,8 +53,8 @@ pub struct Options {
     /// Size of a frame's records at which the frame is closed, in bytes. Each frame is checked, packed and decrypted as
     /// a whole. A reader holds a frame in memory twice.
     pub frame_bytes: usize,
-    /// How many bytes may wait for the disk, give or take one batch. If more wait, the writer accepts nothing until
-    /// some of them are durable.
+    /// Size of the write buffer in bytes; one batch may exceed it. While the buffer is full, the writer refuses new
+    /// data.
     pub waiting_bytes: usize,
     /// Which frames are packed.
     pub pack: Pack,
@@ -67,8 +67,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the usual settings: segments of 64 MiB or an hour, frames of 256 KiB, 16 MiB that may wait, packing
-    /// where it pays, no encryption, random salts. Damage is refused.
+    /// Returns the defaults: segments of 64 MiB or an hour, frames of 256 KiB, a write buffer of 16 MiB,
+    /// [`Pack::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
     pub fn new(lineage: impl Into<String>) -> Self {
         Self {
             lineage: lineage.into(),
@@ -104,17 +104,17 @@ impl Writer {
     /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is
     /// full; Corrupt, when the newest segment is damaged, or durable frames are missing at the end.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<(Self, Recovered)> {
-        let (found, standing, salt) = recover(&disk, &options)?;
+        let (found, state, salt) = recover(&disk, &options)?;
         let back = Back::new(disk, options.waiting_bytes);
         let shared = Shared {
             durable: watch::Sender::new(found.last),
-            front: Mutex::new(Front::new(options, found.last, salt, standing)),
+            front: Mutex::new(Front::new(options, found.last, salt, state)),
             back: Mutex::new(back),
         };
         Ok((Self(Arc::new(shared)), found))
     }
 
-    /// Returns the sequence of the last frame that a power loss cannot take.
+    /// Returns the sequence of the last frame that is safely on disk.
     pub fn durable(&self) -> u64 {
         *self.0.durable.borrow()
     }
@@ -129,31 +129,31 @@ impl Writer {
         self.front().under_way
     }
 
-    /// Sets whether the disk takes frames faster than they can be packed. If so, full frames are not packed.
+    /// Sets whether the disk is faster than compression. If so, the writer does not compress full frames.
     pub fn disk_is_quick(&self, quick: bool) {
         self.front().quick = quick;
     }
 
-    /// Returns how many bytes may wait for the disk.
+    /// Returns the size of the write buffer in bytes.
     pub fn waiting_bytes(&self) -> usize {
         self.front().options.waiting_bytes
     }
 
-    /// Returns the position that each partition has reached, including what still waits for the disk.
+    /// Returns the position that each partition has reached, including changes that are not durable yet.
     pub fn reached(&self) -> Checkpoint {
-        self.front().standing.reached.clone()
+        self.front().state.reached.clone()
     }
 
     /// Returns the complete snapshots, oldest first. Retention may have removed parts of them.
     pub fn snapshots(&self) -> Vec<Snapshot> {
-        self.front().standing.whole().copied().collect()
+        self.front().state.whole().copied().collect()
     }
 
     /// Appends the part of a tail's `batch` that is not in the journal yet. That part is durable once
     /// [`Writer::durable`] reaches the returned sequence.
     ///
     /// # Errors
-    /// Transient, when too much waits for the disk: nothing was appended; call [`Writer::commit`], then try again.
+    /// Transient, when the write buffer is full: nothing was appended; call [`Writer::commit`], then try again.
     /// PositionLost, when the batch begins after the position that its partition has reached, so that changes are
     /// missing: see [`Writer::gap`]. Rejected, for a change that fits into no frame. Config, after the disk failed.
     pub fn append(&self, batch: &Batch, now: Micros) -> Result<u64> {
@@ -163,10 +163,10 @@ impl Writer {
     /// Begins a snapshot and returns its number. `head` is the source's current head. Gives up an unfinished snapshot.
     ///
     /// # Errors
-    /// Transient, when too much waits for the disk; Config, after the disk failed.
+    /// Transient, when the write buffer is full; Config, after the disk failed.
     pub fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
         let mut front = self.front();
-        let snapshot = front.standing.last_snapshot + 1;
+        let snapshot = front.state.last_snapshot + 1;
         front.note(&Note::Began { snapshot, at: now, head: head.clone() }, now)?;
         Ok(snapshot)
     }
@@ -179,52 +179,52 @@ impl Writer {
         self.front().page(snapshot, batch, now)
     }
 
-    /// Ends `snapshot`. If it is `whole`, the journal has all of its pages, and the snapshot is consistent at `head`.
-    /// If not, it is given up.
+    /// Ends `snapshot`. Set `whole` if all its pages were appended and it is consistent at `head`. Otherwise the writer
+    /// abandons the snapshot.
     ///
     /// # Errors
     /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
     pub fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
         let mut front = self.front();
         front.writes(snapshot)?;
-        if whole && !front.standing.reached.covers_what_goes_on(head) {
+        if whole && !front.state.reached.covers_open_partitions(head) {
             let text = format!("end snapshot {snapshot} in the journal: the journal has not reached {head} yet");
             return Err(Error::transient(text));
         }
         front.note(&Note::Ended { snapshot, at: now, whole, head: head.clone() }, now)
     }
 
-    /// Gives up the snapshot that is being written. Returns whether there was one. Writes no note about it, because a
-    /// full disk has no room for one. A snapshot without an end counts as given up.
+    /// Gives up the snapshot that is being written. Returns whether there was one. Writes no record, so it works on a
+    /// full disk: a snapshot without an end record counts as given up.
     pub fn give_up_snapshot(&self) -> bool {
         self.front().give_up()
     }
 
     /// Records a gap: changes of these `partitions` are missing. `why` gives the reason, in one sentence. The next
-    /// batch of each may begin at any position.
+    /// batch of each partition may begin at any position.
     ///
     /// # Errors
-    /// Transient, when too much waits for the disk; Config, after the disk failed.
+    /// Transient, when the write buffer is full; Config, after the disk failed.
     pub fn gap(&self, partitions: &[PartitionId], why: &str, now: Micros) -> Result<u64> {
         let mut front = self.front();
-        let lost = places(&front, partitions);
+        let lost = positions(&front, partitions);
         front.note(&Note::Gap { at: now, why: why.to_owned(), lost }, now)
     }
 
     /// Records that these `partitions` have ended, and that the journal forgets them.
     ///
     /// # Errors
-    /// Transient, when too much waits for the disk; Config, after the disk failed.
+    /// Transient, when the write buffer is full; Config, after the disk failed.
     pub fn forget(&self, partitions: &[PartitionId], now: Micros) -> Result<u64> {
         let mut front = self.front();
-        let places = places(&front, partitions);
-        front.note(&Note::Forgot(places), now)
+        let positions = positions(&front, partitions);
+        front.note(&Note::Forgot(positions), now)
     }
 
-    /// Records that the source was told to forget everything up to `upto`.
+    /// Records that the source may discard its history up to `upto`.
     ///
     /// # Errors
-    /// Transient, when too much waits for the disk; Config, after the disk failed.
+    /// Transient, when the write buffer is full; Config, after the disk failed.
     pub fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
         self.front().note(&Note::Released(upto.clone()), now)
     }
@@ -257,7 +257,7 @@ impl Writer {
             return Ok(self.durable());
         }
         let mut back = self.back();
-        // First write the group that found no room before, then what was appended since.
+        // First retry the group that failed on a full disk, then write the newer frames.
         for _ in 0..2 {
             if self.durable() >= sequence && back.group.is_none() {
                 break;
@@ -276,7 +276,7 @@ impl Writer {
         back.group.as_ref().map_or_else(|| self.durable(), |group| group.last)
     }
 
-    /// Makes the frames durable that [`Writer::take`] collected, and no others. Returns the last durable sequence.
+    /// Writes and syncs exactly the frames that [`Writer::take`] collected. Returns the last durable sequence.
     ///
     /// # Errors
     /// As [`Writer::commit`].
@@ -323,7 +323,7 @@ impl Writer {
     }
 }
 
-fn places(front: &Front, partitions: &[PartitionId]) -> Checkpoint {
-    let reached = &front.standing.reached;
+fn positions(front: &Front, partitions: &[PartitionId]) -> Checkpoint {
+    let reached = &front.state.reached;
     partitions.iter().map(|partition| (partition.clone(), reached.get(partition).clone())).collect()
 }

@@ -1,8 +1,8 @@
 //! A batch: a run of consecutive changes of one partition, in one byte arena.
 //!
 //! A batch owns all bytes of its changes; a change is a few offsets. Nothing is allocated or reference-counted per
-//! change. When its work is done, a batch returns its buffers to its [`Home`], the pool that it came from. This creates
-//! the backpressure: to read further, a source needs an empty batch.
+//! change. A dropped batch returns its buffers to its [`Recycler`], the pool that it came from. This creates the
+//! backpressure: to read further, a source needs an empty batch.
 //!
 //! **Positions.** The *marks* of a batch are the positions from which the source can resume: the ends of its
 //! transactions. A change between two marks gets its position in one of three ways:
@@ -28,9 +28,8 @@ use crate::model::{Micros, PartitionId, Position};
 pub enum Op {
     /// Sets the whole body of a key, whether or not the key existed.
     Put,
-    /// Sets part of a body. driftless fills the other parts, the *holes*, from the *older image* of the row: the row
-    /// under `from` if the key changed, else the row under the same key. If the key changed, a delete of `from` follows
-    /// the patch.
+    /// Sets part of a body. driftless takes the omitted parts from the *older image*: the row as it was before. If the
+    /// key changed, the older image is under `from`, and a delete of `from` follows the patch.
     Patch,
     /// Removes a key. Harmless if the key does not exist.
     Delete,
@@ -49,9 +48,9 @@ pub struct Table {
 }
 
 impl Table {
-    /// Returns whether this is no real table, but presents other data of the source as rows, such as the values of
+    /// Returns whether this is a pseudo-table, which presents other data of the source as rows, such as the values of
     /// sequences. Such rows have no commit time.
-    pub fn goes_along(&self) -> bool {
+    pub fn is_pseudo(&self) -> bool {
         self.name.starts_with('!')
     }
 }
@@ -115,7 +114,7 @@ pub struct Row<'a> {
     pub key: &'a [u8],
     /// Body of the row, in the source backend's own encoding. A sink gets it in the sink backend's encoding.
     pub body: &'a [u8],
-    /// The key of a patch's older image, if it differs from `key`.
+    /// The row's previous key, if a patch has changed the key.
     pub from: Option<&'a [u8]>,
     /// Commit time at the source; 0 if it is unknown.
     pub at: Micros,
@@ -162,10 +161,10 @@ impl Buffers {
     }
 }
 
-/// Takes back the buffers of a batch when the batch's work is done. A pool implements this.
-pub trait Home: Send + Sync {
+/// Takes back the buffers of a dropped batch. A pool implements this.
+pub trait Recycler: Send + Sync {
     /// Takes the buffers back. After that, the pool may hand out one more batch.
-    fn welcome(&self, buffers: Buffers);
+    fn recycle(&self, buffers: Buffers);
 }
 
 /// A run of consecutive changes of one partition. See the module's documentation.
@@ -179,7 +178,7 @@ pub struct Batch {
     buffers: Buffers,
     /// How many changes were left out by a filter and then removed from the batch.
     forgotten: u64,
-    home: Option<Arc<dyn Home>>,
+    recycler: Option<Arc<dyn Recycler>>,
 }
 
 impl Batch {
@@ -188,8 +187,8 @@ impl Batch {
         Self::with_buffers(Buffers::default(), None)
     }
 
-    /// Creates an empty batch that uses `buffers` and returns them to `home` at the end.
-    pub fn with_buffers(mut buffers: Buffers, home: Option<Arc<dyn Home>>) -> Self {
+    /// Creates an empty batch that uses `buffers`, and returns them to `recycler` when it is dropped.
+    pub fn with_buffers(mut buffers: Buffers, recycler: Option<Arc<dyn Recycler>>) -> Self {
         buffers.arena.clear();
         buffers.changes.clear();
         buffers.marks.clear();
@@ -201,7 +200,7 @@ impl Batch {
             base: Position::Start,
             buffers,
             forgotten: 0,
-            home,
+            recycler,
         }
     }
 
@@ -244,7 +243,7 @@ impl Batch {
         self.push_moved(op, fresh, table, key, body, None, at);
     }
 
-    /// Appends a change, with the key `from` of its older image if that differs from `key`.
+    /// Appends a change. `from` is the row's previous key, if that differs from `key`.
     #[allow(clippy::too_many_arguments)] // The fields of a change, each needed.
     pub fn push_moved(
         &mut self,
@@ -293,8 +292,8 @@ impl Batch {
         }
     }
 
-    /// Returns the end of the last source transaction before a mark. The mark itself is later if the source was quiet
-    /// after that transaction.
+    /// Returns where the last source transaction before the mark at index `mark` ended. The mark itself is later if the
+    /// source was idle after that transaction.
     pub fn end_before(&self, mark: usize) -> &Position {
         let ends = &self.buffers.ends;
         let moved = ends.binary_search_by_key(&mark, |(moved, _)| *moved);
@@ -404,8 +403,8 @@ impl Batch {
 
 impl Drop for Batch {
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
-            home.welcome(std::mem::take(&mut self.buffers));
+        if let Some(recycler) = self.recycler.take() {
+            recycler.recycle(std::mem::take(&mut self.buffers));
         }
     }
 }

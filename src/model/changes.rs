@@ -1,12 +1,12 @@
-//! The changes that a lane gives to a sink in one commit. For each key, these are its final contents.
+//! The changes that a lane gives to a sink in one commit: the final contents of each key.
 
 use std::sync::Arc;
 
 use crate::model::batch::Span;
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Row};
 
-/// Changes that were picked from batches, in order. When a sink gets them, each key occurs once. The bodies are bytes
-/// of the batches, except translated or filled bodies, which are in this struct's own arena.
+/// An ordered selection of changes from batches. When a sink gets it, each key occurs once. Bodies stay in their
+/// batches; only translated or completed bodies are stored in this struct's own arena.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     batches: Vec<Arc<Batch>>,
@@ -54,7 +54,7 @@ impl Changes {
         self.picks[index] = Pick { fresh, ..self.picked(batch, change) };
     }
 
-    /// Gives the change at `index` another operation and body, after a translation or a fill.
+    /// Replaces the operation and body of the change at `index`, after a body was translated or a patch completed.
     pub fn rewrite(&mut self, index: usize, op: Op, body: &[u8]) {
         let span = Span::append(&mut self.arena, body);
         let pick = &mut self.picks[index];
@@ -93,8 +93,8 @@ impl Changes {
         Row { op: pick.op, fresh: pick.fresh, body, ..row }
     }
 
-    /// Returns whether a copy or a resync has read the change at `index` from a store. Otherwise the source's stream has
-    /// brought it.
+    /// Returns whether the change at `index` was read from a store by a copy or resync, and not from the source's
+    /// stream.
     pub fn is_from_store(&self, index: usize) -> bool {
         self.picks[index].is_from_store
     }

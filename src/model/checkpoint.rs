@@ -55,16 +55,15 @@ impl Checkpoint {
         other.0.iter().all(|(partition, position)| self.get(partition) >= position)
     }
 
-    /// Like [`Checkpoint::covers`], but ignores each partition that is at its end in `other` and missing in `self`,
-    /// because `self` may have forgotten it. The positions in its children decide instead.
-    pub fn covers_what_goes_on(&self, other: &Self) -> bool {
+    /// Like [`Checkpoint::covers`], but ignores closed partitions of `other` that `self` does not list. `self` may have
+    /// forgotten them, so the positions in their children decide instead.
+    pub fn covers_open_partitions(&self, other: &Self) -> bool {
         other.0.iter().all(|(partition, position)| {
             self.get(partition) >= position || (*position == Position::End && !self.names(partition))
         })
     }
 
-    /// Returns the latest checkpoint that all given checkpoints have reached: the smallest position in each partition
-    /// that any of them names.
+    /// Returns the latest checkpoint that all given checkpoints have reached: the smallest position in each partition.
     pub fn meet<'a>(all: impl IntoIterator<Item = &'a Self> + Clone) -> Self {
         let mut met = Self::default();
         for one in all.clone() {
@@ -148,7 +147,7 @@ mod tests {
             (of(&[("a", Position::at("9")), ("b", Position::at("3"))]), false),
             (of(&[]), false),
         ] {
-            assert_eq!(own.covers_what_goes_on(&other), covers, "{own}");
+            assert_eq!(own.covers_open_partitions(&other), covers, "{own}");
             assert!(!own.covers(&other));
         }
     }

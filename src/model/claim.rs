@@ -20,7 +20,8 @@ impl StreamId {
         &self.0
     }
 
-    /// Returns whether this is the name of a mark, not of a pipeline. No process writes data under such a name.
+    /// Returns whether this name belongs to a mark, such as that of `promote`, and not to a pipeline. Marks have no
+    /// data.
     pub fn is_mark(&self) -> bool {
         self.0.starts_with('!')
     }
@@ -62,9 +63,8 @@ pub struct Claim {
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::Fault::Fenced`].
     pub seen: Option<u64>,
-    /// Set if the claim may only replace an idle owner: the lane's last commit number that the claiming process has
-    /// read. If the lane has a newer commit, its owner is not idle, and the claim fails with
-    /// [`crate::error::Fault::Transient`].
+    /// The lane's last commit number as the claiming process read it; set only if the claim requires an idle owner. If
+    /// the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
     pub still: Option<u64>,
     /// Whether the destination held data that this stream did not write (`force: true`). Then another program may own
     /// the keys that only the destination has. After one claim has set this flag, it stays set in the sink's record.
@@ -119,8 +119,8 @@ impl StreamRecord {
         Checkpoint::meet(self.lanes.iter().map(|lane| &lane.checkpoint))
     }
 
-    /// Returns a value that changes with each claim, commit and heartbeat of any lane. While it stays the same, no
-    /// owner is at work.
+    /// Returns a value that changes with each claim, commit and heartbeat of any lane. If it stays the same, the stream
+    /// has no active owner.
     pub fn pulse(&self) -> Pulse {
         Pulse(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.beat]).collect())
     }

@@ -36,14 +36,14 @@ pub struct Unseen {
     pub mend: String,
     /// Number of rows that a separate check of this data found different.
     pub rows: u64,
-    /// Whether the configuration includes this data. Then `verify` does not report the copy as equal.
-    pub is_meant: bool,
+    /// Whether the configuration asks to copy this data. If so, `verify` does not report the copy as equal.
+    pub is_requested: bool,
 }
 
 impl Unseen {
     /// Creates an entry for data that was not compared.
     pub fn new(what: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { what: what.into(), mend: mend.into(), rows: 0, is_meant: false }
+        Self { what: what.into(), mend: mend.into(), rows: 0, is_requested: false }
     }
 }
 

@@ -1,8 +1,8 @@
-//! The hash that places keys in slices and positions in records.
+//! The hash that assigns keys to slices, and partitions to a sink's records.
 
 /// Returns the bucket, out of `count`, that holds `bytes`. `count` is at least 1.
 ///
-/// The hash is FNV-1a with 64 bits. It must never change, because topics and destinations hold what it has placed.
+/// The hash is FNV-1a with 64 bits. It must never change, because the data in topics and destinations depends on it.
 pub fn bucket<'b>(bytes: impl IntoIterator<Item = &'b u8>, count: usize) -> usize {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let hash = bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, step);

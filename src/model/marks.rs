@@ -27,14 +27,14 @@ use std::fmt;
 
 use crate::model::{Checkpoint, PartitionId, Position};
 
-/// A walk, which reads one store from end to end. It has the number of its generation or of its `clone`.
+/// Identifies a walk: a scan of one store from end to end. The number is that of its generation or `clone` run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkId {
-    /// The walk of a generation over the source.
+    /// The scan of the source in a first copy or a resync.
     Snapshot(u64),
-    /// The walk of a resync over the sink, which removes extra rows.
+    /// The scan of the sink in a resync, which removes extra rows.
     Sweep(u64),
-    /// The walk of a `clone` over the source. Such a copy has no pin.
+    /// The scan of the source by `clone`, which does not pin the source.
     Clone(u64),
 }
 
@@ -51,8 +51,7 @@ pub enum StreamMark<'a> {
     Loaded,
     /// The hash of the copy's scope.
     Scope(&'a str),
-    /// The id of a table that the copy covers. If it is empty, the mark says that the checkpoint lists all tables of
-    /// the copy.
+    /// The id of a table that the copy covers. An empty id says that every table of the copy has such a mark.
     Table(&'a str),
     /// A closed partition that the lanes are removing from their checkpoints.
     Ended(&'a str),
@@ -67,8 +66,7 @@ pub enum StreamMark<'a> {
 }
 
 impl WalkId {
-    /// Returns the walk of a partition that records a walk or one of its ranges. Returns `None` for any other
-    /// partition.
+    /// Returns the walk whose progress `partition` records, or `None` if the partition belongs to no walk.
     pub fn of(partition: &PartitionId) -> Option<Self> {
         StreamMark::of(partition)?.walk()
     }

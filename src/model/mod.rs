@@ -17,7 +17,7 @@ mod shown;
 mod slice;
 
 pub use backend::{Backend, Layout};
-pub use batch::{Batch, Buffers, Change, Draft, Edit, Home, Mark, Op, Row, Steps, Table};
+pub use batch::{Batch, Buffers, Change, Draft, Edit, Mark, Op, Recycler, Row, Steps, Table};
 pub use changes::{Changes, Commit};
 pub use checkpoint::Checkpoint;
 pub use claim::{Claim, LaneRecord, Owner, Pulse, Scope, StreamId, StreamRecord};

@@ -54,8 +54,8 @@ pub enum Position {
         /// The boundary: bytes that sort in the order of the partition. Status shows them as they are, so backends
         /// choose readable ones (`00000000/0153B248`). Empty means the start of the partition.
         at: Arc<[u8]>,
-        /// Number of changes after the boundary that are before this position; 0 at the boundary itself. Only a sink
-        /// that cannot take a source transaction in one commit sees other numbers.
+        /// Number of changes between the boundary and this position. It is 0 unless a sink has to split a source
+        /// transaction into several commits.
         ordinal: u64,
     },
     /// After the last change of a closed partition.
@@ -99,9 +99,9 @@ impl Position {
     }
 }
 
-/// Writes the position as text. All sinks, status and logs use this form: `start`, `end`, or `@` and the boundary.
-/// Bytes outside printable ASCII, `%` and `#` are written as `%XX`. An ordinal other than 0 follows after `#`. Nothing
-/// is lost.
+/// Writes the position as text, without loss. All sinks, status and logs use this form: `start`, `end`, or `@` and the
+/// boundary. Bytes outside printable ASCII, `%` and `#` are written as `%XX`. An ordinal other than 0 follows after
+/// `#`.
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

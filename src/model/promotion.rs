@@ -22,19 +22,19 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// Returns an ended mark, for a store whose cluster moved to another store. That store was promoted at `at`.
+    /// Returns an ended mark, for a store that its cluster has left. `at` is when the cluster's new store was promoted.
     pub fn ended(at: Micros) -> Self {
         Self { at, receipt: String::new() }
     }
 
-    /// Returns whether the mark has not ended, so that a cluster may use the store.
+    /// Returns whether the mark is still in force, which means that a cluster may be using the store.
     pub fn is_live(&self) -> bool {
         // A mark that cannot be read counts as live.
         !self.receipt.is_empty() || self.at == 0
     }
 
-    /// Returns the stream whose record is the mark. `part` is the part of the store that was promoted, if the store has
-    /// several, such as a prefix or a table.
+    /// Returns the name of the stream under which the mark is stored. If a store has several parts, such as prefixes or
+    /// tables, `part` names the promoted part.
     pub fn stream(part: &str) -> StreamId {
         StreamId::new(format!("{STREAM}{part}"))
     }

@@ -1,7 +1,7 @@
 //! A slice of the keys: those that one partition of a topic holds.
 //!
 //! A pipeline that applies a topic has one stream for each slice. These streams are *siblings*. They write to the same
-//! place, but never to the same key.
+//! destination, but never to the same key.
 
 use std::fmt;
 
@@ -57,8 +57,8 @@ pub enum Assignment {
     Ours,
     /// Another process.
     Theirs,
-    /// The group has not answered, for this reason. A running stream continues, because the destination fences it if
-    /// another process takes over.
+    /// Unknown, because the group has not answered; holds the reason. A running stream continues: the destination
+    /// fences it if another process takes over.
     Unknown(String),
     /// This process has left the group.
     Left,

@@ -1,8 +1,8 @@
 //! The objects in a folder, which may be on a network file system.
 //!
-//! A new file gets its name only after all its bytes are on the disk. Other users cannot read it. Symbolic links below
-//! the folder are listed as unreadable, and never followed. The folder store of `object_store` does not fit here: it lists in no
-//! order, and cannot resume an upload.
+//! A new file gets its final name only after all its bytes are on the disk. Other users cannot read it. Symbolic links
+//! below the folder are listed as unreadable, and never followed. The folder store of `object_store` does not fit here:
+//! its listings are unsorted, and it cannot resume an upload.
 
 use std::collections::{BinaryHeap, HashSet};
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -24,7 +24,7 @@ use crate::objects::layout::{LINK, Layout, UNFINISHED};
 use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
 
-/// LIMIT: names in memory. A listing reads a larger folder several times.
+/// LIMIT: file names in memory. To list a folder with more files, driftless scans it once for each page.
 const PAGE: usize = 20_000;
 /// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl Folder {
             done.map_err(|_| Error::bug(format!("{attempt}: the task has panicked")))?.map_err(|error| {
                 let (fault, advice) = match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => (Fault::Refused, "; check `uri`"),
-                    ErrorKind::PermissionDenied => (Fault::Refused, "; run driftless as a user who may do that"),
+                    ErrorKind::PermissionDenied => (Fault::Refused, "; run driftless as a user with this permission"),
                     ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
                     _ => (Fault::Transient, ""),
                 };
@@ -102,18 +102,18 @@ impl Folder {
                     objects.push(Object { name, size: file.len(), tag: tag(&file), ..Object::default() });
                 }
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                // A name that is not UTF-8 leads to no file.
+                // The file is gone. A name that was not UTF-8 is not found either, and counts as unreadable.
                 Err(_) if !name.contains(char::REPLACEMENT_CHARACTER) => {}
                 _ => objects.push(Object { name, is_unreadable: true, ..Object::default() }),
             }
         }
-        // Look at the uploads last. If one ends in between, its file has another tag, and `read` refuses it.
+        // Check the uploads last. If an upload ended after the listing, its file's tag has changed, so `read` fails.
         let uploading = self.uploading();
         objects.retain(|object| !uploading.contains(&object.name));
         Ok((objects, more))
     }
 
-    /// Returns the names of the recordings that Teleport is still joining from `multi/<upload>/<session>/`.
+    /// Returns the names of the recordings that Teleport is still assembling from parts in `multi/<upload>/<session>/`.
     fn uploading(&self) -> HashSet<String> {
         let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
         let uploads = entries(self.root.join("multi")).filter(|_| self.layout == Layout::Recordings);
@@ -141,12 +141,12 @@ impl Folder {
         Ok((id, file))
     }
 
-    /// Gives an unfinished file the name `path`, unless that name exists. Returns whether it did.
+    /// Renames an unfinished file to `path`, unless `path` exists. Returns whether it renamed the file.
     fn publish(&self, id: &str, path: &Path) -> io::Result<bool> {
         let unfinished = self.unfinished(id);
         path.parent().map_or(Ok(()), make_folder)?;
         let named = match rustix::fs::renameat_with(CWD, &unfinished, CWD, path, RenameFlags::NOREPLACE) {
-            // NFS cannot rename under a condition, but a hard link also fails if the name exists.
+            // NFS does not support `NOREPLACE`, but a hard link also fails if the name exists.
             Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => fs::hard_link(&unfinished, path),
             renamed => renamed.map_err(io::Error::from),
         };
@@ -158,13 +158,13 @@ impl Folder {
     }
 }
 
-/// Creates a folder and its parents, closed to other users.
+/// Creates a folder and its parents, with no access for other users.
 pub(super) fn make_folder(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(path)
 }
 
 /// Returns options that refuse to open a symbolic link.
-pub(super) fn no_link() -> OpenOptions {
+pub(super) fn no_follow() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
     options
@@ -176,7 +176,7 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
-/// Replaces the error for a missing file by one that [`Folder::blocking`] turns into [`Fault::PositionLost`].
+/// Converts a `NotFound` error, so that [`Folder::blocking`] reports it as [`Fault::PositionLost`].
 fn gone(error: io::Error, what: &str) -> io::Error {
     if error.kind() == ErrorKind::NotFound { io::Error::new(ErrorKind::StaleNetworkFileHandle, what) } else { error }
 }
@@ -203,7 +203,7 @@ impl Objects for Folder {
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
         let listed = object.tag.clone();
         self.blocking("read", &object.name, move |_, path| {
-            let file = no_link().open(path).map_err(|error| gone(error, "the file is gone"))?;
+            let file = no_follow().open(path).map_err(|error| gone(error, "the file is gone"))?;
             if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE) {
                 std::thread::sleep(SETTLE - age);
             }
@@ -232,10 +232,10 @@ impl Objects for Folder {
     fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
-            let file = no_link()
+            let file = no_follow()
                 .write(true)
                 .open(folder.unfinished(&id))
-                .map_err(|error| gone(error, "its first parts are gone"))?;
+                .map_err(|error| gone(error, "the partly written file is gone"))?;
             file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! Source: `lib/events` in Teleport, with one package for each store of recordings, and `athena` for Parquet files.
 
-/// The folder in which a destination folder keeps the files that are still being written.
+/// The subfolder of a destination that holds the files which are still being written.
 pub const UNFINISHED: &str = ".driftless";
 
 /// The symbolic link to the newest audit log file.
@@ -49,8 +49,8 @@ impl Layout {
         is_wanted && !file.is_empty() && folder.is_none_or(|folder| self.has_folder(folder))
     }
 
-    /// Returns the beginning that `name` shares with all objects whose order among each other depends on the store.
-    /// Azure calls a recording `<session>`, so it lists the recording before `<session>.metadata`.
+    /// Returns the *group* of `name`: `<session>.` for recordings, otherwise the whole name. All stores list groups in
+    /// the same order, but not the objects within a group: Azure omits `.tar`, so it lists a recording first.
     pub fn group(self, name: &str) -> &str {
         match name.find('.') {
             Some(dot) if self == Self::Recordings => &name[..=dot],
@@ -59,7 +59,7 @@ impl Layout {
     }
 }
 
-/// Returns whether every store can hold an object of this name. In a folder, another name could lead out of it.
+/// Returns whether every store can hold an object of this name. A name such as `../a` could escape from a folder.
 pub fn is_portable(name: &str) -> bool {
     let is_plain = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
     name.split('/').all(is_plain) && !name.contains(|c: char| c.is_control())
@@ -70,12 +70,12 @@ pub fn is_session(text: &str) -> bool {
     (16..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Returns the name that Azure has for an object of [`Layout::Recordings`].
+/// Returns the name in Azure of an object of [`Layout::Recordings`]: a recording has no `.tar` there.
 pub fn in_azure(name: &str) -> &str {
     name.strip_suffix(".tar").filter(|session| !session.contains('.')).unwrap_or(name)
 }
 
-/// Returns the usual name of an object of [`Layout::Recordings`] in Azure.
+/// Converts a name in Azure back to the name in other stores. The inverse of [`in_azure`].
 pub fn from_azure(name: &str) -> String {
     if name.contains('.') { name.to_owned() } else { format!("{name}.tar") }
 }

@@ -1,9 +1,9 @@
 //! Copies Teleport's audit log files from folder to folder. Each server appends one line of JSON for each event to the
 //! file of the day, and the symbolic link `events.log` leads to the newest file.
 //!
-//! Invariant: the copy of a file only grows, and only while its end equals the source's bytes at the same place. If
-//! they differ, the file has *forked*: a promoted server has written to the copy, or the source was rewritten. Each side
-//! then has events that the other lacks, so driftless keeps the copy and begins another one, `<name>.fork-1`.
+//! Invariant: the copy of a file only grows, and only while its end equals the source's bytes at the same offset. If
+//! they differ, the file has *forked*: a promoted server has written to the copy, or the source was rewritten. Each
+//! side then has events that the other lacks, so driftless keeps the copy and begins a second copy, `<name>.fork-1`.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,27 +18,27 @@ use futures_util::TryStreamExt as _;
 
 use crate::error::Result;
 use crate::model::Event;
-use crate::objects::folder::{Folder, make_folder, no_link, read_range};
+use crate::objects::folder::{Folder, make_folder, no_follow, read_range};
 use crate::objects::layout::{LINK, UNFINISHED};
 use crate::objects::pass::Tally;
 use crate::objects::store::{Object, Objects as _};
 
 /// LIMIT: bytes that are read at a time. A longer line is copied in pieces.
-const PIECE: u64 = 1 << 20;
+const CHUNK: u64 = 1 << 20;
 /// How many bytes at the end of a copy must equal the source. That covers several events, each with a unique id.
 const OVERLAP: u64 = 4 << 10;
 /// LIMIT: copies of one file. A file that forks more often counts as different.
 const FORKS: usize = 10;
-/// LIMIT: how long a pass assumes that the copy of an unchanged file is still there.
-const TRUST: Duration = Duration::from_secs(30);
+/// LIMIT: after this time a pass checks a copy again, even if the source's file is unchanged.
+const RECHECK_AFTER: Duration = Duration::from_secs(30);
 
-/// What the copy of a file needs.
+/// How the copy of a file compares with the source's file.
 enum Step {
-    /// It lacks these lines.
+    /// The copy lacks these lines.
     Append(Vec<u8>),
-    /// It has every whole line.
+    /// The copy has every complete line.
     Equal,
-    /// The file has forked from it.
+    /// The copy's bytes differ from the source's.
     Forked,
 }
 
@@ -46,7 +46,7 @@ enum Step {
 pub struct Logs {
     source: Folder,
     sink: Folder,
-    /// For each file whose copy is equal: the tag that the source had then, and the number of the fork.
+    /// For each file whose copy is up to date: the source's tag at the last check, and the copy's fork number.
     equal: HashMap<String, (String, usize)>,
     /// When `equal` was last emptied.
     emptied: Instant,
@@ -58,7 +58,7 @@ fn copy_name(file: &Object, fork: usize) -> String {
 }
 
 impl Logs {
-    /// Returns the logs in two folders.
+    /// Creates the copier for the log files in `source`.
     pub fn new(source: Folder, sink: Folder) -> Self {
         Self { source, sink, equal: HashMap::new(), emptied: Instant::now() }
     }
@@ -71,16 +71,16 @@ impl Logs {
     }
 
     async fn open(&self, file: &Object) -> Result<Arc<File>> {
-        self.source.blocking("read", &file.name, |_, path| no_link().open(path).map(Arc::new)).await
+        self.source.blocking("read", &file.name, |_, path| no_follow().open(path).map(Arc::new)).await
     }
 
     /// Appends all new whole lines to the copies, and calls `appended` with them.
     ///
     /// # Errors
-    /// If a file cannot be read or written. All other files are copied then.
+    /// If a file cannot be read or written. The pass still copies all other files.
     pub async fn pass(&mut self, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
         self.sink.blocking("write to", "", |sink, _| sink.require_made()).await?;
-        if self.emptied.elapsed() > TRUST {
+        if self.emptied.elapsed() > RECHECK_AFTER {
             (self.equal, self.emptied) = (HashMap::new(), Instant::now());
         }
         let (files, mut first) = (self.files(tally).await?, Ok(()));
@@ -152,21 +152,21 @@ impl Logs {
 
 /// Returns the next whole lines of `source` after the first `copied` bytes, up to byte `size`.
 fn next_lines(source: &File, copied: u64, size: u64) -> io::Result<Step> {
-    let mut lines = read_range(source, copied..size.clamp(copied, copied + PIECE))?;
+    let mut lines = read_range(source, copied..size.clamp(copied, copied + CHUNK))?;
     match lines.iter().rposition(|byte| *byte == b'\n') {
         Some(last) => lines.truncate(last + 1),
-        None if (lines.len() as u64) < PIECE => return Ok(Step::Equal),
+        None if (lines.len() as u64) < CHUNK => return Ok(Step::Equal),
         None => {}
     }
     Ok(Step::Append(lines))
 }
 
-/// Returns what `copy` needs. Compares the last `overlap` bytes that both files have.
+/// Compares `copy` with `source`. Checks only the last `overlap` bytes that both files have.
 fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<Step> {
     let copied = copy.metadata()?.len();
     let end = copied.min(source.metadata()?.len());
-    for start in (end.saturating_sub(overlap)..end).step_by(PIECE as usize) {
-        let piece: Range<u64> = start..end.min(start + PIECE);
+    for start in (end.saturating_sub(overlap)..end).step_by(CHUNK as usize) {
+        let piece: Range<u64> = start..end.min(start + CHUNK);
         if read_range(source, piece.clone())? != read_range(copy, piece)? {
             return Ok(Step::Forked);
         }
@@ -177,7 +177,7 @@ fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<
 /// Appends the next lines of `source` to its copy `to`.
 fn append(source: &File, size: u64, to: &Path) -> io::Result<Step> {
     to.parent().map_or(Ok(()), make_folder)?;
-    let mut copy = no_link().append(true).create(true).mode(0o640).open(to)?;
+    let mut copy = no_follow().append(true).create(true).mode(0o640).open(to)?;
     // A second process with the same destination would append the same lines.
     copy.try_lock().map_err(|_| io::Error::other("another process writes to this file"))?;
     let step = next_step(source, size, &copy, OVERLAP)?;
@@ -187,21 +187,21 @@ fn append(source: &File, size: u64, to: &Path) -> io::Result<Step> {
     Ok(step)
 }
 
-/// Returns what the copy `to` needs. Compares all its bytes.
+/// Compares all bytes of the copy `to` with `source`.
 fn compare(source: &File, size: u64, to: &Path) -> io::Result<Step> {
-    match no_link().open(to) {
+    match no_follow().open(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => next_lines(source, 0, size),
         copy => next_step(source, size, &copy?, u64::MAX),
     }
 }
 
-/// If the link of the folder `source` leads to one of `files`, makes the link of `sink` lead to its copy.
+/// If `events.log` in `source` points to one of `files`, points `events.log` in `sink` to that file's copy.
 fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
     let Ok(target) = fs::read_link(source.join(LINK)) else { return Ok(()) };
     // The server may know the folder under another path, so compare only the end.
     let names = files.iter().map(|file| &file.name).filter(|name| target.ends_with(name));
     let Some(name) = names.max_by_key(|name| name.len()) else { return Ok(()) };
-    // Teleport's own link is absolute. Then a server runs on the destination.
+    // Keep an absolute link: Teleport has created it, so a server runs on the destination.
     if fs::read_link(sink.join(LINK)).is_ok_and(|old| old.is_absolute() || old == Path::new(name)) {
         return Ok(());
     }
@@ -209,7 +209,7 @@ fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(name, &new).and_then(|()| fs::rename(new, sink.join(LINK)))
 }
 
-/// Returns the sessions whose recordings these lines announce.
+/// Returns the session id of each upload event in `lines`.
 pub fn announced(lines: &[u8]) -> Vec<String> {
     let session = |line: &str| {
         let event: serde_json::Value = serde_json::from_str(line).ok()?;

@@ -29,7 +29,7 @@ use crate::error::Result;
 /// Opens one side of a pipeline. Connects to nothing.
 ///
 /// # Errors
-/// Config, if the side is a bucket and this build has none.
+/// Config, if the side is a bucket and this build lacks the feature `buckets`.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
     match &settings.place {
         Place::Folder(path) => Ok(Arc::new(folder::Folder::new(path, settings.layout))),

@@ -1,6 +1,6 @@
 //! A pass: lists both sides, and copies the objects that the destination lacks.
 //!
-//! An object that cannot be copied does not hold up the others. The pass fails at its end, and the next one begins
+//! An object that cannot be copied does not hold up the others. The pass fails at its end, and the next pass begins
 //! with that object.
 
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use crate::objects::store::Object;
 use crate::objects::transfer::{Copier, Outcome};
 
 /// LIMIT: after this many failures in a row, a pass assumes that a side is down, and ends.
-const FAILURES: u32 = 32;
+const MAX_FAILURES: u32 = 32;
 /// LIMIT: how many objects a [`Count`] names.
-const NAMED: usize = 20;
+const MAX_NAMES: usize = 20;
 
-/// A number of objects, with the names of the first ones.
+/// Counts objects and their bytes, and keeps the first names as examples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Count {
     /// Number of objects.
@@ -35,7 +35,7 @@ impl Count {
     /// Counts one object.
     pub fn add(&mut self, object: &Object) {
         (self.objects, self.bytes) = (self.objects + 1, self.bytes.saturating_add(object.size));
-        if self.names.len() < NAMED {
+        if self.names.len() < MAX_NAMES {
             self.names.push(object.name.escape_debug().to_string());
         }
     }
@@ -53,7 +53,7 @@ pub struct Tally {
     pub listed: Count,
     /// Objects that the destination lacked. A pass has copied them.
     pub missing: Count,
-    /// Objects that differ in the destination. They stay as they are.
+    /// Objects whose copy differs. driftless does not replace these copies.
     pub different: Count,
     /// Objects that cannot be copied, because they are unreadable or their names are not portable.
     pub left_out: Count,
@@ -82,16 +82,16 @@ impl Tally {
 
 /// The copies that a pass has started.
 #[derive(Default)]
-struct Started {
+struct Copies {
     running: JoinSet<(u64, Object, Result<Outcome>)>,
-    /// For each running copy, by its number in the listing: the name before its object.
+    /// For each running copy, by its number in the listing: the name of the previous object.
     open: BTreeMap<u64, String>,
-    /// The earliest copy that failed: its number, the name before its object, and its error.
+    /// The earliest copy that failed: its number, the name of the previous object, and the error.
     failed: Option<(u64, String, Error)>,
     failures_in_a_row: u32,
 }
 
-impl Started {
+impl Copies {
     fn finish(&mut self, number: u64, object: &Object, outcome: Result<Outcome>, tally: &mut Tally) {
         let before = self.open.remove(&number).unwrap_or_default();
         self.failures_in_a_row = if outcome.is_ok() { 0 } else { self.failures_in_a_row + 1 };
@@ -104,7 +104,7 @@ impl Started {
         }
     }
 
-    /// Returns the name before the earliest object that is not finished.
+    /// Returns the name after which a new pass must resume: that of the object before the first running or failed copy.
     fn before_unfinished(&self) -> Option<&String> {
         let failed = self.failed.as_ref().map(|(number, before, _)| (number, before));
         self.open.first_key_value().into_iter().chain(failed).min().map(|(_, before)| before)
@@ -125,15 +125,15 @@ pub async fn pass(
     let after = tally.done.clone();
     let mut pairs =
         Pairs::new(copier.layout, copier.source.list(prefix, &after), copier.sink.list(prefix, &after)).stream();
-    let (mut started, mut last, mut is_listed) = (Started::default(), after.clone(), false);
-    while started.failures_in_a_row < FAILURES && !(is_listed && started.running.is_empty()) {
+    let (mut copies, mut last, mut is_listed) = (Copies::default(), after.clone(), false);
+    while copies.failures_in_a_row < MAX_FAILURES && !(is_listed && copies.running.is_empty()) {
         tokio::select! {
             biased;
-            Some(ended) = started.running.join_next() => {
+            Some(ended) = copies.running.join_next() => {
                 let (number, object, outcome) = ended.map_err(|_| Error::bug("copy an object: its task has panicked"))?;
-                started.finish(number, &object, outcome, tally);
+                copies.finish(number, &object, outcome, tally);
             }
-            pair = pairs.try_next(), if !is_listed && started.running.len() < copier.parallel => {
+            pair = pairs.try_next(), if !is_listed && copies.running.len() < copier.parallel => {
                 let Some((object, copy)) = pair? else {
                     is_listed = true;
                     continue;
@@ -141,16 +141,16 @@ pub async fn pass(
                 let before = std::mem::replace(&mut last, object.name.clone());
                 if tally.needs_copy(&object, copy.as_ref()) {
                     let (copier, number) = (Arc::clone(copier), tally.listed.objects);
-                    started.open.insert(number, before);
-                    started.running.spawn(async move {
+                    copies.open.insert(number, before);
+                    copies.running.spawn(async move {
                         let outcome = copier.copy(&object).await;
                         (number, object, outcome)
                     });
                 }
             }
         }
-        tally.done.clone_from(started.before_unfinished().unwrap_or(&last));
+        tally.done.clone_from(copies.before_unfinished().unwrap_or(&last));
         progress(tally);
     }
-    started.failed.map_or(Ok(()), |(.., error)| Err(error))
+    copies.failed.map_or(Ok(()), |(.., error)| Err(error))
 }

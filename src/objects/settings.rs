@@ -15,7 +15,7 @@ pub const TYPE: &str = "objects";
 
 const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
 
-/// The options of a URI that driftless obeys, and those that have no meaning for a copy.
+/// The known options of a URI: driftless uses them, or they do not affect a copy. Any other option causes a note.
 const OPTIONS: [&str; 13] = [
     "complete_initiators",
     "credentialsPath",
@@ -39,7 +39,7 @@ pub struct Settings {
     pub layout: Layout,
     /// The bucket or the folder.
     pub place: Place,
-    /// The beginning of all names in a bucket. Empty, or ends with a slash.
+    /// The prefix of all names in a bucket. Empty, or ends with a slash.
     pub prefix: String,
     /// The URI, as the configuration has it. It holds no secret.
     pub uri: String,
@@ -77,7 +77,7 @@ pub enum Place {
 pub struct S3 {
     /// The bucket's name.
     pub bucket: String,
-    /// The region. `None`: that of the environment, the profile or the machine.
+    /// The region. If `None`, it comes from the environment, the profile or the machine.
     pub region: Option<String>,
     /// The address for requests, if it is not the region's own.
     pub endpoint: Option<String>,
@@ -137,7 +137,8 @@ impl Settings {
     /// Parses a URI. Ignores options that only Teleport needs.
     ///
     /// # Errors
-    /// What is wrong, as the rest of a sentence that begins with `uri`. It does not quote the URI.
+    /// A phrase that follows the key's name in a message, such as "must have an absolute path". It never quotes the
+    /// URI.
     pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
         let parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
         if parts.scheme != "file" && !is_host(parts.host) {

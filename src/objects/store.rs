@@ -17,7 +17,7 @@ pub struct Object {
     pub name: String,
     /// Size in bytes.
     pub size: u64,
-    /// A text that changes with the contents, such as an ETag. Only the same store can compare it.
+    /// A text that changes with the contents, such as an ETag. Tags of different stores are not comparable.
     pub tag: String,
     /// The id of the version, if a request must name it.
     pub version: Option<String>,
@@ -38,9 +38,9 @@ pub struct Upload {
 
 /// The objects of one side.
 pub trait Objects: Send + Sync {
-    /// Lists the objects of the side's layout whose names begin with `prefix` and come after `after`. Their groups
-    /// ascend, see [`crate::objects::layout::Layout::group`]. The listing may begin with the whole group of `after`.
-    /// The error is Refused if the store does not exist.
+    /// Lists the objects of the side's layout whose names begin with `prefix` and come after `after`. The listing is
+    /// sorted by [`crate::objects::layout::Layout::group`]. It may begin with the whole group of `after`. The error is
+    /// Refused if the store does not exist.
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>>;
 
     /// Reads exactly these bytes of a listed object. Fails if the object has changed since the listing.
@@ -74,7 +74,7 @@ pub trait Objects: Send + Sync {
     /// Creates the bucket or folder of a destination, if it is missing.
     fn make(&self) -> Fut<'_, ()>;
 
-    /// Checks the side as a destination. Changes nothing.
+    /// Checks whether this side can be a destination. Changes nothing.
     fn findings(&self) -> Fut<'_, Vec<Finding>>;
 }
 

@@ -1,6 +1,6 @@
 //! Copies one object, in bounded memory. A large object goes in parts, and its copy resumes after a crash.
 //!
-//! A local file records each upload in parts: one line of JSON for the upload, then one for each finished part. If the
+//! A local file records each multipart upload: one line of JSON for the upload, then one for each finished part. If the
 //! file is lost, the copy begins again.
 
 use std::collections::HashSet;
@@ -29,8 +29,8 @@ const PART: u64 = 8 << 20;
 const PARTS: u64 = 10_000;
 /// LIMIT: parts of one object in flight. Other objects get the rest of the memory.
 const PARTS_AT_ONCE: usize = 4;
-/// Pause between two looks whether another pass has finished an object.
-const LOOK: Duration = Duration::from_millis(100);
+/// Pause between two checks whether another pass has finished an object.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of copying an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Outcome {
     Copied,
     /// The destination already had an object of this name and size.
     Exists,
-    /// The destination has an object of this name and another size.
+    /// The destination has an object of this name with a different size.
     Different,
 }
 
@@ -92,7 +92,7 @@ pub struct Copier {
     pub budget: Budget,
     /// The folder for the records of uploads.
     pub uploads: PathBuf,
-    /// Is called with each object that was created.
+    /// A callback for each object that the copier has created.
     pub created: Box<dyn Fn(&Object) + Send + Sync>,
     /// The names of the objects that are being copied.
     pub busy: Mutex<HashSet<String>>,
@@ -100,7 +100,7 @@ pub struct Copier {
 
 /// The first line of an upload's record.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct Begun {
+struct UploadHeader {
     size: u64,
     tag: String,
     id: String,
@@ -114,7 +114,7 @@ struct Part {
     checksum: String,
 }
 
-/// Keeps a name in [`Copier::busy`] while it lives.
+/// A guard that removes a name from [`Copier::busy`] when it is dropped.
 struct Busy<'a>(&'a Copier, &'a str);
 
 impl Drop for Busy<'_> {
@@ -128,14 +128,14 @@ impl Copier {
         self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Copies an object of the source, unless the destination has its name.
+    /// Copies an object of the source, unless the destination already has an object of that name.
     ///
     /// # Errors
-    /// Those of the two sides. Transient if the bytes were damaged on their way.
+    /// Any error of either side. Transient if the bytes were damaged on their way.
     pub async fn copy(&self, object: &Object) -> Result<Outcome> {
         // A listing and an announcement may find the same object. They must not share the record of its upload.
         while !self.busy().insert(object.name.clone()) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let _busy = Busy(self, &object.name);
         let created = if object.size <= PART { self.whole(object).await } else { self.in_parts(object).await };
@@ -157,7 +157,7 @@ impl Copier {
     /// Returns whether two objects of the same size have the same bytes.
     ///
     /// # Errors
-    /// If one of them cannot be read.
+    /// If either object cannot be read.
     pub async fn is_equal(&self, object: &Object, copy: &Object) -> Result<bool> {
         for range in parts(object.size) {
             let _memory = self.budget.take(2 * (range.end - range.start)).await;
@@ -174,7 +174,7 @@ impl Copier {
         if self.sink.verifies_uploads() { String::new() } else { sha256(bytes) }
     }
 
-    /// Copies a small object. Returns its checksum, or `None` if the destination has the name.
+    /// Copies a small object. Returns its checksum, or `None` if the name exists already.
     async fn whole(&self, object: &Object) -> Result<Option<Vec<String>>> {
         let _memory = self.budget.take(object.size).await;
         let bytes = self.source.read(object, 0..object.size).await?;
@@ -182,7 +182,7 @@ impl Copier {
         Ok(self.sink.create(&object.name, bytes).await?.then(|| vec![checksum]))
     }
 
-    /// Copies a large object. Returns the checksums of its parts, or `None` if the destination has the name.
+    /// Copies a large object. Returns the checksums of its parts, or `None` if the name exists already.
     async fn in_parts(&self, object: &Object) -> Result<Option<Vec<String>>> {
         if find(&*self.sink, &object.name).await?.is_some() {
             return Ok(None);
@@ -210,11 +210,11 @@ impl Copier {
         // A crash may have cut the last line.
         let (first, rest) = text.split_once('\n').unwrap_or_default();
         let mut done: Vec<Part> = rest.lines().map_while(|line| serde_json::from_str(line).ok()).collect();
-        let id = match serde_json::from_str::<Begun>(first) {
-            Ok(begun) if (begun.size, &begun.tag) == (object.size, &object.tag) => begun.id,
+        let id = match serde_json::from_str::<UploadHeader>(first) {
+            Ok(header) if (header.size, &header.tag) == (object.size, &object.tag) => header.id,
             outdated => {
-                if let Ok(begun) = outdated {
-                    drop(self.sink.abort(&upload(begun.id)).await);
+                if let Ok(header) = outdated {
+                    drop(self.sink.abort(&upload(header.id)).await);
                 }
                 done.clear();
                 self.sink.begin(&object.name).await?
@@ -223,7 +223,7 @@ impl Copier {
         drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.uploads));
         let new = record.with_extension("new");
         drop(std::fs::remove_file(&new));
-        append(&new, &Begun { size: object.size, tag: object.tag.clone(), id: id.clone() });
+        append(&new, &UploadHeader { size: object.size, tag: object.tag.clone(), id: id.clone() });
         done.iter().for_each(|part| append(&new, part));
         drop(std::fs::rename(new, record));
         Ok((upload(id), done))

@@ -1,6 +1,6 @@
 //! Shows what this process waits for.
 //!
-//! Code that may wait long registers its wait here. After ten seconds the log names the wait, and so does the status of
+//! Code that may wait long registers its wait here. After ten seconds the wait appears in the log and in the status of
 //! its stream. This file neither ends nor prolongs a wait.
 
 use std::borrow::Cow;
@@ -9,8 +9,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// LIMIT: how long a wait lasts before the log names it. In the first minute, the log repeats the wait at this
-/// interval.
+/// LIMIT: how long a wait lasts before it is logged. In the first minute, the log line repeats at this interval.
 const QUIET: Duration = Duration::from_secs(10);
 /// LIMIT: how often the log repeats a wait after the first minute. A wait that lasts a day must not fill the log.
 const LATER: Duration = Duration::from_secs(60);
@@ -24,7 +23,7 @@ static WAITS: Mutex<Waits> = Mutex::new(Waits { next: 0, open: BTreeMap::new() }
 
 struct Waits {
     next: u64,
-    /// The open waits by number. In each stream, the newest wait holds up the older ones.
+    /// The open waits by number. In each stream, the newest wait blocks the older ones.
     open: BTreeMap<u64, Wait>,
 }
 
@@ -32,10 +31,10 @@ struct Wait {
     stream: Option<Arc<str>>,
     what: Cow<'static, str>,
     since: Instant,
-    /// How long the wait had lasted when the log last named it.
-    named: Option<Duration>,
+    /// How long the wait had lasted when it was last logged.
+    logged: Option<Duration>,
     /// Whether the waiting code writes the log lines itself, because it knows more.
-    is_told: bool,
+    caller_logs: bool,
 }
 
 /// A registered wait. It ends when this value is dropped.
@@ -59,9 +58,9 @@ impl Waiting {
         Self::begin(what.into(), false, since)
     }
 
-    fn begin(what: Cow<'static, str>, is_told: bool, since: Instant) -> Self {
+    fn begin(what: Cow<'static, str>, caller_logs: bool, since: Instant) -> Self {
         let stream = STREAM.try_with(Arc::clone).ok();
-        let wait = Wait { stream, what, since, named: None, is_told };
+        let wait = Wait { stream, what, since, logged: None, caller_logs };
         let mut waits = lock();
         waits.next += 1;
         let number = waits.next;
@@ -80,7 +79,7 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let ended = lock().open.remove(&self.0);
-        if let Some(Wait { stream, what, since, named: Some(_), .. }) = ended {
+        if let Some(Wait { stream, what, since, logged: Some(_), .. }) = ended {
             let (stream, seconds) = (stream.unwrap_or_default(), since.elapsed().as_secs());
             tracing::info!(stream = &*stream, seconds, "no longer waiting for {what}");
         }
@@ -120,24 +119,24 @@ fn name(now: Instant) {
     for (stream, number) in last(&waits.open, now) {
         let Some(wait) = waits.open.get_mut(&number) else { continue };
         let lasted = now.saturating_duration_since(wait.since);
-        if wait.is_told || !is_due(lasted, wait.named) {
+        if wait.caller_logs || !is_due(lasted, wait.logged) {
             continue;
         }
-        wait.named = Some(lasted);
+        wait.logged = Some(lasted);
         let (stream, seconds) = (stream.unwrap_or_default(), lasted.as_secs());
         tracing::warn!(stream = &*stream, seconds, "still waiting for {}", wait.what);
     }
 }
 
-/// Returns the newest long wait of each stream, which holds up the stream's older waits.
+/// Returns the newest long wait of each stream, which blocks the stream's older waits.
 fn last(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
     let long = open.iter().filter(|(_, wait)| now.saturating_duration_since(wait.since) >= QUIET);
     long.map(|(number, wait)| (wait.stream.clone(), *number)).collect()
 }
 
-fn is_due(lasted: Duration, named: Option<Duration>) -> bool {
+fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
     let pause = if lasted > LATER { LATER } else { QUIET };
-    lasted >= QUIET && named.is_none_or(|named| lasted >= named + pause)
+    lasted >= QUIET && logged.is_none_or(|logged| lasted >= logged + pause)
 }
 
 fn lock() -> MutexGuard<'static, Waits> {
@@ -150,12 +149,12 @@ mod tests {
 
     #[test]
     fn long_wait_is_logged_every_ten_seconds_then_every_minute() {
-        let mut named = None;
+        let mut logged = None;
         let mut times = Vec::new();
         for second in 0..=200 {
             let lasted = Duration::from_secs(second);
-            if is_due(lasted, named) {
-                named = Some(lasted);
+            if is_due(lasted, logged) {
+                logged = Some(lasted);
                 times.push(second);
             }
         }

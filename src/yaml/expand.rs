@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-/// The variables and files that values may refer to. Tests bring their own.
-pub trait Outside {
+/// The variables and files that values may refer to. Tests use a fake implementation.
+pub trait Environment {
     /// Returns the value of an environment variable, or `None` if it is not set.
     fn variable(&self, name: &str) -> Option<String>;
     /// Returns the text of a file, or the reason why the file cannot be read.
@@ -21,7 +21,7 @@ pub struct Process;
 /// device must not fill the memory.
 pub(crate) const MAX_FILE: u64 = 1 << 20;
 
-impl Outside for Process {
+impl Environment for Process {
     fn variable(&self, name: &str) -> Option<String> {
         std::env::var(name).ok()
     }
@@ -56,7 +56,7 @@ fn plain(error: &std::io::Error) -> String {
 }
 
 /// Replaces each `${…}` in a value. An error names the variable or file, but contains no value.
-pub(crate) fn expand(text: &str, outside: &dyn Outside) -> Result<String, String> {
+pub(crate) fn expand(text: &str, outside: &dyn Environment) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find("${") {
@@ -78,7 +78,7 @@ pub(crate) fn expand(text: &str, outside: &dyn Outside) -> Result<String, String
     Ok(out)
 }
 
-fn resolve(name: &str, outside: &dyn Outside) -> Result<String, String> {
+fn resolve(name: &str, outside: &dyn Environment) -> Result<String, String> {
     if let Some(path) = name.strip_prefix("file:") {
         let text = outside
             .file(Path::new(path))
@@ -99,7 +99,7 @@ mod tests {
 
     struct Fake;
 
-    impl Outside for Fake {
+    impl Environment for Fake {
         fn variable(&self, name: &str) -> Option<String> {
             (name == "HOST").then(|| "db-1".to_owned())
         }

@@ -9,6 +9,6 @@ pub(crate) mod tree;
 mod units;
 pub(crate) mod write;
 
-pub use expand::{Outside, Process};
+pub use expand::{Environment, Process};
 pub use secret::Secret;
 pub(crate) use section::{Context, Section};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::model::Layout;
-use crate::yaml::expand::{self, Outside};
+use crate::yaml::expand::{self, Environment};
 use crate::yaml::secret::Secret;
 use crate::yaml::tree::{Key, Node, Value, shown};
 use crate::yaml::units;
@@ -19,7 +19,7 @@ pub(crate) struct Context<'a> {
     /// The name of the file, for errors.
     pub(crate) file: &'a str,
     /// Looks up the variables and files in `${…}`.
-    pub(crate) outside: &'a dyn Outside,
+    pub(crate) outside: &'a dyn Environment,
     /// Notes for the user that are not errors.
     pub(crate) notes: RefCell<Vec<String>>,
 }
@@ -40,11 +40,11 @@ impl Context<'_> {
 pub(crate) struct Section<'a> {
     pub(crate) context: &'a Context<'a>,
     /// Where the section is, for errors: empty at the top, otherwise such as `` in `src` ``.
-    place: String,
+    location: String,
     /// The line on which the section begins.
     pub(crate) line: u64,
     entries: Vec<Entry<'a>>,
-    asked: RefCell<Vec<&'static str>>,
+    requested: RefCell<Vec<&'static str>>,
     /// A section that provides the keys which are missing here.
     defaults: Option<&'a Section<'a>>,
 }
@@ -58,7 +58,7 @@ struct Entry<'a> {
 impl<'a> Section<'a> {
     /// Reads a node as a map.
     pub(crate) fn new(context: &'a Context<'a>, name: &str, node: &'a Node) -> Result<Self> {
-        let place = if name.is_empty() { String::new() } else { format!(" in `{name}`") };
+        let location = if name.is_empty() { String::new() } else { format!(" in `{name}`") };
         let entries = match &node.value {
             Value::Map(entries) => {
                 entries.iter().map(|(key, node)| Entry { key, node, used: Cell::new(false) }).collect()
@@ -73,10 +73,10 @@ impl<'a> Section<'a> {
                 return Err(context.error(node.line, what));
             }
         };
-        Ok(Self { context, place, line: node.line, entries, asked: RefCell::default(), defaults: None })
+        Ok(Self { context, location, line: node.line, entries, requested: RefCell::default(), defaults: None })
     }
 
-    /// Makes `defaults` provide the keys that are missing here.
+    /// Returns this section with `defaults` as the fallback for missing keys.
     #[must_use]
     pub(crate) fn or_else(self, defaults: &'a Section<'a>) -> Self {
         Self { defaults: Some(defaults), ..self }
@@ -89,7 +89,7 @@ impl<'a> Section<'a> {
 
     /// Returns the node of a key, like [`Self::node`], but without the defaults.
     pub(crate) fn own(&self, key: &'static str) -> Option<&'a Node> {
-        self.asked.borrow_mut().push(key);
+        self.requested.borrow_mut().push(key);
         let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
         entry.used.set(true);
         (!matches!(entry.node.value, Value::Null)).then_some(entry.node)
@@ -110,7 +110,7 @@ impl<'a> Section<'a> {
 
     /// Returns an error about a key.
     pub(crate) fn wrong(&self, key: &str, what: impl std::fmt::Display) -> Error {
-        self.context.error(self.line_of(key), format!("`{key}`{} {what}", self.place))
+        self.context.error(self.line_of(key), format!("`{key}`{} {what}", self.location))
     }
 
     fn mistyped(&self, key: &str, expected: &str, node: &Node) -> Error {
@@ -160,13 +160,13 @@ impl<'a> Section<'a> {
     /// Returns the error for a required key that is missing.
     pub(crate) fn missing(&self, key: &str, meaning: &str) -> Error {
         if let Some(entry) = self.entries.iter().find(|entry| entry.key.name != key && shown(&entry.key.name) == key) {
-            return self.context.error(entry.key.line, format!("`{key}`{} {GLUED}", self.place));
+            return self.context.error(entry.key.line, format!("`{key}`{} {MISSING_SPACE}", self.location));
         }
-        self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.place))
+        self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.location))
     }
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as Teleport does.
-    pub(crate) fn truth(&self, key: &'static str) -> Result<Option<bool>> {
+    pub(crate) fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
         const EXPECTED: &str = "true or false";
         match self.node(key) {
             None => Ok(None),
@@ -196,7 +196,7 @@ impl<'a> Section<'a> {
         value.map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
     }
 
-    /// Reads a rate per second from `least` to `most`. Returns the time between two events.
+    /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
     pub(crate) fn rate(&self, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>> {
         let expected = format!("a number from {least} to {most}");
         let value = match self.node(key) {
@@ -242,7 +242,7 @@ impl<'a> Section<'a> {
         let said = match self.node(key) {
             None => return Ok(None),
             Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?,
-            // YAML reads `on` and `off` as truth values, but `sync: OFF` means the word.
+            // YAML reads `on` and `off` as booleans, but `sync: OFF` means the word.
             Some(Node { value: Value::Bool(value), .. }) => if *value { "on" } else { "off" }.to_owned(),
             Some(node) => return Err(self.mistyped(key, &expected(), node)),
         };
@@ -278,7 +278,7 @@ impl<'a> Section<'a> {
         for node in nodes {
             let Value::Text(text) = &node.value else {
                 let what =
-                    format!("`{key}`{} must be {EXPECTED}, but its list contains {}", self.place, node.value.name());
+                    format!("`{key}`{} must be {EXPECTED}, but its list contains {}", self.location, node.value.name());
                 return Err(self.context.error(node.line, what));
             };
             texts.push(self.expand(key, text)?);
@@ -286,7 +286,7 @@ impl<'a> Section<'a> {
         Ok(Some(texts))
     }
 
-    /// Reads a text, a whole number or a truth value. Replaces each `${…}` in a text.
+    /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
     pub(crate) fn scalar(&self, key: &'static str) -> Result<Option<Scalar>> {
         match self.node(key) {
             None => Ok(None),
@@ -338,26 +338,26 @@ impl<'a> Section<'a> {
         let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else {
             return Ok(());
         };
-        let mut known = self.asked.into_inner();
+        let mut known = self.requested.into_inner();
         known.sort_unstable();
         known.dedup();
         let name = shown(&entry.key.name);
         if name != entry.key.name {
-            return Err(self.context.error(entry.key.line, format!("`{name}`{} {GLUED}", self.place)));
+            return Err(self.context.error(entry.key.line, format!("`{name}`{} {MISSING_SPACE}", self.location)));
         }
         let near = known.iter().map(|key| (distance(name, key), *key)).min().filter(|(far, _)| *far <= 2);
         let hint = match near {
             Some((_, key)) => format!("did you mean `{key}`?"),
             None => format!("known keys are {}", known.join(", ")),
         };
-        Err(self.context.error(entry.key.line, format!("unknown key `{name}`{}; {hint}", self.place)))
+        Err(self.context.error(entry.key.line, format!("unknown key `{name}`{}; {hint}", self.location)))
     }
 }
 
 const TEXT: &str = "text";
 
 /// The end of the error for `key:value` without a space, and for other text that is not a key.
-const GLUED: &str = "is not followed by a colon and a space, so YAML reads its value as part of the key";
+const MISSING_SPACE: &str = "is not followed by a colon and a space, so YAML reads its value as part of the key";
 
 /// A single value: not a list and not a map.
 pub(crate) enum Scalar {
@@ -377,7 +377,7 @@ impl Scalar {
     }
 }
 
-/// Returns how many characters to add, remove or replace to turn one word into the other.
+/// Returns the edit distance (Levenshtein) between two words.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -7,7 +7,7 @@ pub(crate) fn line(key: &str, value: &Value) -> String {
     format!("{key}: {}\n", written(value))
 }
 
-/// Returns a map in one line.
+/// Formats a map on one line, as `{ key: value, … }`.
 pub(crate) fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
     let all: Vec<_> = keys.map(|(key, node)| format!("{}: {}", key.name, written(&node.value))).collect();
     format!("{{ {} }}", all.join(", "))

@@ -163,7 +163,7 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
             let (mut tail, mut changes) = (source.tail(&pin, &pool).await.unwrap(), 0);
             while changes < 5 {
                 let batch = tail.next().await.unwrap();
-                changes += batch.rows().filter(|row| !row.table.goes_along()).count();
+                changes += batch.rows().filter(|row| !row.table.is_pseudo()).count();
             }
         });
         let announced = announced.lock().unwrap();

@@ -9,11 +9,11 @@ use driftless::config::{self, Config, Lanes};
 use driftless::filter::classes::Class;
 use driftless::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
 use driftless::model::Layout;
-use driftless::yaml::Outside;
+use driftless::yaml::Environment;
 
 struct Fake;
 
-impl Outside for Fake {
+impl Environment for Fake {
     fn variable(&self, name: &str) -> Option<String> {
         match name {
             "DB" => Some("postgresql://u:planted-1@h/d".into()),
@@ -214,7 +214,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ("name: 7\n", "line 3: `name` must be text, found a number; put it in quotes"),
         ("exclude: [/a, 3]\n", "line 3: `exclude` must be a list of texts, but its list contains a number"),
         ("exclude: ['']\n", "line 3: `exclude` holds an empty prefix, which would leave out everything"),
-        ("journal: yes\n", "line 3: `journal` must be a map of keys, found a truth value"),
+        ("journal: yes\n", "line 3: `journal` must be a map of keys, found a boolean"),
         (
             "journal: {enabled: false, ack: journal}\n",
             "line 3: `ack` in `journal` cannot be `journal`, because `enabled` turns the journal off",

@@ -125,14 +125,15 @@ impl Oracle {
         self.lanes.iter_mut().zip(passed).for_each(|(lane, passed)| lane.passed.merge(passed));
     }
 
-    /// Whether the source has dropped a partition that a lane has not read to its end: a gap that no process has found yet.
+    /// Whether the source has dropped a partition that a lane has not read to its end: a gap that no process has found
+    /// yet.
     pub fn has_hidden_gap(&self) -> bool {
         let head = self.world.newest();
         self.lanes.iter().any(|lane| !is_open_to(&lane.checkpoint, &head))
     }
 
     /// Call after another writer has changed a row of the sink.
-    pub fn meddle(&mut self, (table, key): (String, Vec<u8>), body: Option<Vec<u8>>) {
+    pub fn write_directly(&mut self, (table, key): (String, Vec<u8>), body: Option<Vec<u8>>) {
         let row = self.row(&table, &key);
         match body {
             Some(body) => drop(self.mirror.insert(row.clone(), body)),

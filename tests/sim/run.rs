@@ -55,7 +55,7 @@ pub struct Rates {
     pub gap: usize,
     pub sink_back: usize,
     pub source_back: usize,
-    pub meddle: usize,
+    pub write_directly: usize,
     pub stop: usize,
 }
 
@@ -72,7 +72,7 @@ impl Shape {
             gap: rate(&[3, 10]),
             sink_back: rate(&[0, 5]),
             source_back: rate(&[0, 5]),
-            meddle: rate(&[0, 10]),
+            write_directly: rate(&[0, 10]),
             stop: rate(&[0, 10]),
             write: rng.pick(&[50, 300, 1200]),
             drift: rng.pick(&[20, 200, 800]),
@@ -373,13 +373,13 @@ impl Run {
                 parallel: self.shape.parallel,
                 force: false,
                 prune: false,
-                by_difference: false,
+                starts_with_diff: false,
                 replace_copy: false,
                 takeover,
             },
             source: Arc::new(self.world.clone()),
             source_store: Arc::from(self.world.store()),
-            source_place: None,
+            source_identity: None,
             sink: Arc::new(self.sink.clone()),
             sink_store: Arc::from(self.sink.store()),
             converter: Arc::from(converter()),
@@ -440,8 +440,8 @@ impl Run {
 
     /// Changes or removes a row at the sink, as another writer would.
     pub fn damage(&mut self, key: &str, body: Option<Vec<u8>>) {
-        self.sink.meddle("", key.as_bytes(), body.as_deref());
-        self.oracle.meddle((String::new(), key.as_bytes().to_vec()), body);
+        self.sink.write_directly("", key.as_bytes(), body.as_deref());
+        self.oracle.write_directly((String::new(), key.as_bytes().to_vec()), body);
     }
 
     /// Suspends a process, or resumes it.
@@ -518,7 +518,7 @@ impl Run {
             (rates.gap, Event::Gap),
             (rates.sink_back, Event::SinkBack),
             (rates.source_back, Event::SourceBack),
-            (rates.meddle, Event::Meddle),
+            (rates.write_directly, Event::Meddle),
             (rates.stop, Event::Stop),
         ];
         let mut draw = self.rng.below(10_000);
@@ -543,8 +543,8 @@ impl Run {
                 self.sink.land_late(pick);
             }
             Event::Lift => {
-                self.world.lift();
-                self.sink.lift();
+                self.world.release_held();
+                self.sink.release_held();
             }
             Event::Settle => self.world.settle(),
             Event::Split => self.reshape(),
@@ -560,7 +560,7 @@ impl Run {
             Event::Gap => self.trim(),
             Event::SinkBack => self.sink_back(),
             Event::SourceBack => self.source_back(),
-            Event::Meddle => self.meddle(),
+            Event::Meddle => self.write_directly(),
             Event::Stop => {
                 if let Some(pid) = self.any_process() {
                     self.stop(pid);
@@ -631,7 +631,7 @@ impl Run {
     }
 
     /// Changes the sink as another writer would, and asks for a repair, which must find the change.
-    fn meddle(&mut self) {
+    fn write_directly(&mut self) {
         if self.writer.is_partial() || self.repair.is_some() || !self.oracle.is_consistent() {
             return;
         }
@@ -641,8 +641,8 @@ impl Run {
         let body = Body { version: 0, fields: [Some(b"meddled"), Some(b"")] }.bytes();
         let body = self.rng.coin().then_some(body);
         self.say(|_| format!("another writer changes {} at the sink", String::from_utf8_lossy(&row.1)));
-        self.sink.meddle(&row.0, &row.1, body.as_deref());
-        self.oracle.meddle(row, body);
+        self.sink.write_directly(&row.0, &row.1, body.as_deref());
+        self.oracle.write_directly(row, body);
         self.ask_for_repair();
     }
 
@@ -671,8 +671,8 @@ impl Run {
         // LIMIT: a healthy run needs a few hundred polls. The rest is for the pauses between retries.
         let polls = self.machine.polls + 60_000;
         self.world.settle();
-        self.world.lift();
-        self.sink.lift();
+        self.world.release_held();
+        self.sink.release_held();
         while self.machine.polls < polls {
             if self.rng.chance(20) {
                 let pick = self.rng.next() as usize;

@@ -144,7 +144,7 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     let took = run.machine.clock.now() - stopped;
     // The last heartbeat was up to two and a half seconds old.
     assert!(took > Duration::from_secs(7) && took < Duration::from_secs(13), "{took:?}");
-    run.sink.lift();
+    run.sink.release_held();
     run.kill(owner);
     run.quiet().unwrap();
 }
@@ -187,7 +187,7 @@ fn shard_split_during_the_copy_keeps_key_order() {
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "in a child"));
     assert!(run.world.split(1) && run.world.merge());
     (0..15).for_each(|n| remove(&run, &format!("/k/{n}")));
-    run.world.lift();
+    run.world.release_held();
     run.quiet().unwrap();
     assert_eq!(run.sink.rows().len(), 15);
 }
@@ -211,7 +211,7 @@ fn sweep_keeps_a_key_that_was_created_again() {
     assert!(has(&run, "/k"), "the sink still has the key, because the delete was lost");
     put(&run, "/k", "second life");
     run.world.plan(script(&[]));
-    run.world.lift();
+    run.world.release_held();
     run.quiet().unwrap();
     assert!(has(&run, "/k"));
     assert_eq!(run.report.gaps, 1);
@@ -279,7 +279,7 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     });
     run.kill(pid);
     run.world.plan(script(&[]));
-    run.world.lift();
+    run.world.release_held();
     run.restore_source(&backup, false);
     run.start("first", false);
     run.quiet().unwrap();
@@ -305,7 +305,7 @@ fn suspended_owner_is_fenced_when_it_resumes() {
     run.until("the second process has taken over", |run| run.status(second).is_some_and(|status| status.consistent));
     put(&run, "/k", "newer");
     run.until_equal();
-    run.sink.lift();
+    run.sink.release_held();
     run.freeze_one(first, false);
     run.until("the first one has stopped", |run| run.status(first).is_none());
     assert!(run.status(second).is_some());

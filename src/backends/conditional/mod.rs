@@ -30,7 +30,7 @@ use crate::source::Fut;
 /// LIMIT: how often a claim or a removal is tried while other processes keep changing the record. After that, the
 /// caller must back off.
 const TRIES: u32 = 30;
-/// LIMIT: the first and the longest pause after another process has changed the record first.
+/// LIMIT: the shortest and the longest pause before a retry, after a conflict with another process.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
 
 /// The part of a store to which a sink writes: a table, or the keys under a prefix.
@@ -38,46 +38,46 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 pub struct Place<'a> {
     /// The name of the table, or the prefix.
     pub name: &'a str,
-    /// The word for such a place in messages, such as `table`.
+    /// What messages call this part of the store: `table` or `prefix`.
     pub word: &'static str,
-    /// The configuration key that chooses the place.
+    /// The configuration key that sets `name`.
     pub key: &'static str,
-    /// How the place stores items.
+    /// The layout of the items in this table or prefix.
     pub layout: Layout,
-    /// The pipeline's own stream.
+    /// The name of the stream that this sink's pipeline writes.
     pub stream: &'a str,
 }
 
 /// What a store has recorded about a stream.
 pub struct Known<O> {
-    /// The record in the form that all sinks share.
+    /// The stream's record, in the form that is the same for all backends.
     pub record: StreamRecord,
     /// The name of the [`Place`] to which the stream writes.
     pub place: String,
-    /// The value of [`Takeover::floor`].
+    /// The highest epoch of any lane before the lane count last changed. See [`Takeover::floor`].
     pub floor: u64,
     /// Data that only this backend needs, for example to detect a change of the record.
     pub own: O,
 }
 
-/// The other streams that write to the same place.
+/// The other streams that write to the same table or prefix.
 pub struct Neighbours<P> {
     /// The name of each stream, and whether it began with `force`.
     pub streams: Vec<(String, bool)>,
-    /// What the claim of a new stream compares. If another stream has begun in the meantime, the claim fails.
+    /// The version of this list. The first claim of a stream compares it, and fails if another stream has begun since.
     pub proof: P,
 }
 
 /// The records of streams in a store, and the transactions that change them.
 pub trait Records: Send + Sync + 'static {
-    /// See [`Known::own`].
+    /// The backend-specific part of a stream's record. See [`Known::own`].
     type Own: Send + Sync;
-    /// See [`Neighbours::proof`].
+    /// The version of a list of streams. See [`Neighbours::proof`].
     type Proof: Send + Sync;
     /// Sends the commits of one lane.
     type Lane: Lane;
 
-    /// Returns the place to which this sink writes.
+    /// Returns the table or prefix to which this sink writes.
     fn place(&self) -> Place<'_>;
 
     /// See [`Sink::limits`].
@@ -92,12 +92,12 @@ pub trait Records: Send + Sync + 'static {
     /// Finds the other streams that write to the same table or prefix as `stream`.
     fn neighbours(&self, stream: &StreamId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
 
-    /// Whether the data that the stream has written is gone, although its positions are still there.
+    /// Returns whether the stream's data is gone from the store, while its checkpoint still exists.
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
-    /// Changes the records as `takeover` says, in one transaction. `known` holds the records as they were read. `proof`
-    /// is set for a new stream, unless it begins with `force`. Returns the claimed lane, or `None` if another process
-    /// has changed a record since it was read.
+    /// Claims a lane: applies `takeover` to the records, in one transaction. `known` holds the records as they were
+    /// read. `proof` is set for a new stream, unless it begins with `force`. Returns the claimed lane, or `None` if
+    /// another process has changed a record since it was read.
     fn claim(
         self: &Arc<Self>,
         claim: &Claim,
@@ -129,7 +129,7 @@ pub struct Claimed<L: Lane> {
     pub lane: L,
 }
 
-/// A sink on a store with small transactions. The module's documentation says how it works.
+/// A sink for a store with small, conditional transactions. See the module's documentation.
 pub struct ConditionalSink<R> {
     records: Arc<R>,
 }
@@ -165,7 +165,7 @@ impl<R: Records> ConditionalSink<R> {
         Ok((takeover, known, None))
     }
 
-    /// Fails if another stream writes to the place of the claimed stream, unless it is a sibling.
+    /// Fails if another stream writes to the same table or prefix. Allows siblings: see [`Slice::are_siblings`].
     async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.stream).await?;
         let Place { name, word, .. } = self.records.place();
@@ -215,7 +215,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         Box::pin(async {
             let place = self.records.place();
             let Some(known) = self.records.read(stream).await? else { return Ok(None) };
-            // If the pipeline's own stream writes to another place of the store, its record does not belong to this
+            // If the pipeline's own stream writes to another table or prefix, its record does not belong to this
             // destination. The record of any other stream is always returned: `restore` may have begun that stream, and
             // `--force` must be able to remove its record.
             if stream.as_str() == place.stream && known.place != place.name {
@@ -223,7 +223,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
             }
             let mut record = known.record;
             if place.layout == Layout::Raw && !record.foreign {
-                // Another stream that began with `force` may have written items to the same place.
+                // Another stream that began with `force` may have written to the same table or prefix.
                 record.foreign = self.records.neighbours(stream).await?.streams.iter().any(|(_, forced)| *forced);
             }
             Ok(Some(record))

@@ -21,16 +21,16 @@ use crate::model::{Changes, Claim, Commit, StreamId};
 use crate::sink::Writer;
 use crate::source::Fut;
 
-/// LIMIT: for how many recent commits the writer keeps the positions. The positions of a commit are computed from those
-/// of the previous one.
-const REMEMBERED: usize = 6;
+/// LIMIT: the number of recent commits whose positions the writer keeps. It needs them to compute the positions of the
+/// next commit.
+const MAX_RECENT: usize = 6;
 
 /// What a store answers to a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The commit was applied.
     Applied,
-    /// Nothing was applied. The lane still has this writer's epoch, and this is the number of its last commit.
+    /// Nothing was applied, but this writer still owns the lane. Holds the number of the lane's last applied commit.
     At(u64),
     /// Nothing was applied, because the lane has another epoch.
     Superseded,
@@ -53,19 +53,19 @@ pub trait Lane: Send + Sync + 'static {
     fn look(&self) -> impl Future<Output = Result<Answer>> + Send;
 }
 
-/// Says whether a commit was applied; `None` until that is known. The next commit may have to wait for it.
-type Fate = watch::Receiver<Option<bool>>;
+/// Receives whether a commit was applied; `None` until the store has answered. The next commit may wait on it.
+type Outcome = watch::Receiver<Option<bool>>;
 
 struct ConditionalWriter<R: Records> {
-    desk: Arc<Desk<R>>,
+    shared: Arc<Shared<R>>,
     /// The last commits: the number of each, and the positions after it.
     after: VecDeque<(u64, Arc<<R::Lane as Lane>::Positions>)>,
-    /// The commit that was sent last.
-    last: Option<(u64, Fate)>,
+    /// The number and the outcome of the commit that was sent last.
+    last: Option<(u64, Outcome)>,
 }
 
-/// What the tasks that send a lane's commits share.
-struct Desk<R: Records> {
+/// The state that all commit tasks of one lane share.
+struct Shared<R: Records> {
     records: Arc<R>,
     lane: R::Lane,
     stream: StreamId,
@@ -79,8 +79,8 @@ struct Desk<R: Records> {
 pub(super) fn start<R: Records>(records: &Arc<R>, claim: &Claim, claimed: Claimed<R::Lane>) -> Box<dyn Writer> {
     let Claimed { record, positions, lane } = claimed;
     let (stream, given) = (claim.stream.clone(), AtomicU64::new(record.number));
-    let desk = Arc::new(Desk { records: Arc::clone(records), lane, stream, number: claim.lane, given });
-    Box::new(ConditionalWriter { desk, after: [(record.number, Arc::new(positions))].into(), last: None })
+    let shared = Arc::new(Shared { records: Arc::clone(records), lane, stream, number: claim.lane, given });
+    Box::new(ConditionalWriter { shared, after: [(record.number, Arc::new(positions))].into(), last: None })
 }
 
 impl<R: Records> ConditionalWriter<R> {
@@ -90,9 +90,9 @@ impl<R: Records> ConditionalWriter<R> {
         let at = self.after.iter().position(|(number, _)| number + 1 == commit.number)?;
         self.after.truncate(at + 1);
         let (_, before) = self.after.back()?;
-        let positions = Arc::new(self.desk.lane.after(before, commit));
+        let positions = Arc::new(self.shared.lane.after(before, commit));
         self.after.push_back((commit.number, Arc::clone(&positions)));
-        if self.after.len() > REMEMBERED {
+        if self.after.len() > MAX_RECENT {
             self.after.pop_front();
         }
         Some(positions)
@@ -106,20 +106,20 @@ impl<R: Records> Writer for ConditionalWriter<R> {
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         // ORDERING: Relaxed: the task that reads `given` is spawned after this.
-        self.desk.given.fetch_max(commit.number, Ordering::Relaxed);
+        self.shared.given.fetch_max(commit.number, Ordering::Relaxed);
         let positions = self.positions(&commit);
-        let before = self.last.take().filter(|(number, _)| number + 1 == commit.number).map(|(_, fate)| fate);
-        let (tell, fate) = watch::channel(None);
-        self.last = Some((commit.number, fate));
-        let desk = Arc::clone(&self.desk);
+        let before = self.last.take().filter(|(number, _)| number + 1 == commit.number).map(|(_, outcome)| outcome);
+        let (report, outcome) = watch::channel(None);
+        self.last = Some((commit.number, outcome));
+        let shared = Arc::clone(&self.shared);
         // Dropping the future drops the set, which aborts the task. Otherwise the task would keep the changes in
         // memory.
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let result = desk.land(&commit, positions.as_deref(), before).await;
-            tell.send_replace(Some(result.is_ok()));
+            let result = shared.send_until_done(&commit, positions.as_deref(), before).await;
+            report.send_replace(Some(result.is_ok()));
             result.map_err(|error| {
-                error.during(format!("commit {} on lane {} of stream {}", commit.number, desk.number, desk.stream))
+                error.during(format!("commit {} on lane {} of stream {}", commit.number, shared.number, shared.stream))
             })
         });
         Box::pin(async move {
@@ -131,14 +131,14 @@ impl<R: Records> Writer for ConditionalWriter<R> {
     }
 }
 
-impl<R: Records> Desk<R> {
+impl<R: Records> Shared<R> {
     /// Sends a commit until it is applied or fails. `positions` are those after the commit. `before` tells whether the
     /// previous commit was applied.
-    async fn land(
+    async fn send_until_done(
         &self,
         commit: &Commit,
         positions: Option<&<R::Lane as Lane>::Positions>,
-        mut before: Option<Fate>,
+        mut before: Option<Outcome>,
     ) -> Result<()> {
         loop {
             let answer = match positions {
@@ -158,8 +158,8 @@ impl<R: Records> Desk<R> {
             };
             // This commit has arrived before the previous one.
             let is_early = number.checked_add(1).is_some_and(|next| next < commit.number);
-            if let Some(fate) = before.take_if(|_| is_early) {
-                if landed(fate).await {
+            if let Some(outcome) = before.take_if(|_| is_early) {
+                if was_applied(outcome).await {
                     continue;
                 }
                 return Err(Error::transient("the previous commit was not applied"));
@@ -174,7 +174,7 @@ impl<R: Records> Desk<R> {
 }
 
 /// Waits for the outcome of a commit, and returns whether it was applied.
-async fn landed(mut fate: Fate) -> bool {
+async fn was_applied(mut outcome: Outcome) -> bool {
     // An aborted commit reports nothing.
-    fate.wait_for(Option::is_some).await.is_ok_and(|fate| *fate == Some(true))
+    outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
 }

@@ -28,12 +28,12 @@ use crate::model::{Backend, Item, Layout, Micros, Row};
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER: &[u8] = b"/cluster_configuration/name";
 
-/// LIMIT: bytes. If source and sink have the same backend, the sink surely accepts bodies up to this size.
-const SMALL: usize = 64 << 10;
+/// LIMIT: bytes. Between two stores of one backend, a body up to this size always fits, and needs no check.
+const SMALL_BODY: usize = 64 << 10;
 
 /// The year 2191, in nanoseconds since the Unix epoch. An etcd lease lasts for at most 285 years, which shortens later
 /// expiries. If one side is etcd, all expiries after this time count as equal.
-const FAR: i128 = 7_000_000_000_000_000_000;
+const FAR_FUTURE: i128 = 7_000_000_000_000_000_000;
 
 /// The nil UUID as text, which Teleport shows for a blank revision.
 const NIL: &[u8] = b"00000000-0000-0000-0000-000000000000";
@@ -47,7 +47,7 @@ pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Large
     let (from, to) = (Registration::of(source)?, Registration::of(sink)?);
     if layout == Layout::Teleport {
         let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
-        return Ok(Arc::new(Items { source: source_codec, sink: sink_codec, one_kind: source == sink }));
+        return Ok(Arc::new(Items { source: source_codec, sink: sink_codec, same_backend: source == sink }));
     }
     let raw = to.raw.filter(|_| source == sink).ok_or_else(|| {
         let what = "`layout: raw` needs the same backend on both sides: postgresql, etcd or dynamodb";
@@ -119,8 +119,8 @@ pub(crate) trait Codec: Bodies {
     /// Whether the backend can store `revision` unchanged.
     fn holds(&self, revision: &[u8]) -> bool;
 
-    /// Whether a source of this backend shows only a slice of the keys. Then most streams cannot see the cluster's
-    /// identity, and rely on that of their source.
+    /// Whether each stream from this backend sees only a slice of the keys. Then most streams cannot read the key with
+    /// the cluster's identity, so they use the source's own identity.
     fn is_sliced(&self) -> bool {
         false
     }
@@ -130,14 +130,14 @@ pub(crate) trait Codec: Bodies {
 struct Items {
     source: Arc<dyn Codec>,
     sink: Arc<dyn Codec>,
-    one_kind: bool,
+    same_backend: bool,
 }
 
 impl Converter for Items {
     crate::without!(expires);
 
     fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict> {
-        if self.one_kind {
+        if self.same_backend {
             if self.source.expired(row, now)? {
                 return Ok(Verdict::Delete);
             }
@@ -159,7 +159,7 @@ impl Converter for Items {
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
-        if self.one_kind {
+        if self.same_backend {
             return self.source.same(source, sink);
         }
         let behind = self.source.behind(source)?;
@@ -172,7 +172,7 @@ impl Converter for Items {
         let revision = self.sink.holds(&source.revision);
         let slack = self.source.slack().max(self.sink.slack());
         if let (Some(a), Some(b)) = (source.expires, sink.expires)
-            && ((-slack..=slack + behind).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR))
+            && ((-slack..=slack + behind).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
         {
             sink.expires = source.expires;
         }
@@ -187,7 +187,7 @@ impl Converter for Items {
     }
 
     fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
-        if !self.sink.may_leave_out(row) || (self.one_kind && row.body.len() <= SMALL) {
+        if !self.sink.may_leave_out(row) || (self.same_backend && row.body.len() <= SMALL_BODY) {
             return Ok(None);
         }
         self.sink.left_out(row.key, &self.source.item(row)?)

@@ -1,8 +1,8 @@
 //! Converts the items of Teleport's audit table to events and back. Pure.
 //!
 //! An item's key is `SessionID` and `EventIndex`, but an event is identified by its time and a UUID. Invariant: an
-//! event keeps its id on the way through this table, and an item keeps its key on the way through another backend. So
-//! the way back finds every event that it already has.
+//! event keeps its id on the way through this table, and an item keeps its key on the way through another backend. So a
+//! copy in the reverse direction recognizes the events that its destination already has.
 //!
 //! | the event | its key | its id |
 //! |---|---|---|
@@ -57,7 +57,7 @@ pub(super) struct AuditTable {
 }
 
 impl AuditTable {
-    /// Describes the table as Teleport creates it. Adds a stream, which the way back needs.
+    /// Describes the table as Teleport creates it. Adds a stream, which a copy in the reverse direction needs.
     pub(super) fn new() -> Result<Self> {
         let part = |name: &str, kind| Part { name: name.to_owned(), kind };
         let search = Index {
@@ -116,7 +116,8 @@ impl Events for AuditTable {
         let (partition, index) = (string(SESSION)?, number(INDEX)?.parse().ok()?);
         let (session, id) = identify(partition, index, &fields);
         let created = seconds(number(CREATED)?)?.checked_mul(SECOND)?;
-        // Trust the origin only under its own key. Otherwise a copied item would have the id of another one.
+        // Use the origin only if it matches the item's key. Otherwise a copy of an item under another key would get the
+        // original's id.
         let is_own = |(_, id): &(Micros, Uuid)| key_of(session.as_deref(), *id) == (partition.clone(), index);
         let origin = string(ORIGIN).and_then(|text| origin(text)).filter(is_own);
         let (time, id) = origin.unwrap_or((time_of(&fields, created), id));
@@ -146,8 +147,8 @@ impl Events for AuditTable {
             (ORIGIN, origin.map(AttributeValue::S)),
         ];
         let item: Attributes = all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
-        // DynamoDB may count up to two bytes more for a number than `body::size` does. An item that it refuses would
-        // stop the stream.
+        // DynamoDB may count up to two bytes more for a number than `body::size` does. So add a margin: a rejected item
+        // would stop the pipeline.
         let size = item.iter().map(|(name, value)| body::size(name, value) + 2).sum::<usize>() + 2 * numbers;
         if size > LARGEST || is_too_long {
             return Err(LeftOut::TooLarge);

@@ -11,7 +11,7 @@ use super::ledger;
 use super::txn::incomplete;
 use crate::error::Result;
 
-/// A change of one item: what it sets, and the conditions under which it applies.
+/// An update of one item: the attributes that it sets, and the conditions under which it applies.
 pub struct Change {
     key: Attributes,
     names: BTreeMap<String, String>,
@@ -40,20 +40,20 @@ impl Change {
     }
 
     /// Requires that the attribute `name` equals `value`.
-    pub fn same(&mut self, name: &str, value: AttributeValue) {
+    pub fn require(&mut self, name: &str, value: AttributeValue) {
         let short = self.name(name);
         self.values.insert(format!(":is{name}"), value);
         self.conditions.push(format!("{short} = :is{name}"));
     }
 
     /// Requires that the item does not exist.
-    pub fn absent(&mut self) {
+    pub fn require_absent(&mut self) {
         let short = self.name(ledger::STREAM);
         self.conditions.push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
-    pub fn absent_or(&mut self, name: &str, texts: &[&str]) {
+    pub fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
         let (stream, short) = (self.name(ledger::STREAM), self.name(name));
         let values: Vec<String> = (0..texts.len()).map(|index| format!(":or{index}")).collect();
         self.values.extend(values.iter().cloned().zip(texts.iter().map(|text| ledger::s(text))));

@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::model::{Finding, Layout, Level};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
-pub async fn look(access: &Access) -> Vec<Finding> {
+pub async fn findings(access: &Access) -> Vec<Finding> {
     let mut found = Vec::new();
     let role = access.options().role;
     if access.options().region.is_none()
@@ -36,7 +36,7 @@ pub async fn look(access: &Access) -> Vec<Finding> {
         }
     }
     if role == Role::Sink {
-        of_ours(access, &mut found).await;
+        of_checkpoint_table(access, &mut found).await;
     }
     found
 }
@@ -68,9 +68,9 @@ async fn of_table(access: &Access, table: &Described, found: &mut Vec<Finding>) 
             if table.shape.kms {
                 let what =
                     "the table is encrypted with a KMS key; a table that driftless creates gets DynamoDB's own key";
-                let mend = "to use your own key there, too, create the table yourself, or set its key later with `aws \
+                let advice = "to use your own key there, too, create the table yourself, or set its key later with `aws \
                             dynamodb update-table --sse-specification`";
-                found.push(Finding::new(Level::Note, what, mend));
+                found.push(Finding::new(Level::Note, what, advice));
             }
             of_reading(table, options, found);
             of_stream(access, table, found).await;
@@ -90,31 +90,31 @@ async fn may_read(access: &Access) -> Result<bool> {
 
 async fn of_expiry(access: &Access, found: &mut Vec<Finding>) {
     let table = access.table();
-    let mend = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
+    let advice = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
     let what = match expiry(access, table).await {
         Err(error) => return found.push(Finding::of_error(&error)),
         Ok(Some(attribute)) if attribute == EXPIRES => return,
         Ok(Some(_)) => format!("items of table {table} expire by another attribute than `{EXPIRES}`"),
         Ok(None) => format!("items of table {table} do not expire"),
     };
-    found.push(Finding::warning(what, mend));
+    found.push(Finding::warning(what, advice));
 }
 
 fn of_reading(table: &Described, options: &Options, found: &mut Vec<Finding>) {
     let provisioned = table.shape.units.map(|(read, _)| read);
-    let limit = options.most_units(provisioned);
+    let limit = options.max_read_units(provisioned);
     let units = table.bytes.div_ceil(4 << 10).max(table.items.div_ceil(4));
     let pace = |pace: u32| format!(" ({} s at {pace} a second)", units.div_ceil(u64::from(pace)));
     let pace = limit.map(pace).unwrap_or_default();
     // Keys are read with eventual consistency, which takes half as many units.
-    let looks = match options.layout {
+    let probes = match options.layout {
         Layout::Teleport => units.saturating_mul(cut::MOST as u64).checked_div(table.items).unwrap_or(0).min(units) / 2,
         Layout::Raw => 0,
     };
-    let looks =
-        if looks > 0 { format!(", and up to {looks} more to divide the keys into ranges") } else { String::new() };
+    let probes =
+        if probes > 0 { format!(", and up to {probes} more to divide the keys into ranges") } else { String::new() };
     let what =
-        format!("the table has about {} items; one copy takes about {units} read units{pace}{looks}", table.items);
+        format!("the table has about {} items; one copy takes about {units} read units{pace}{probes}", table.items);
     found.push(Finding::note(what));
     if let (Some(limit), Some(provisioned)) = (options.read_limit, provisioned)
         && i64::from(limit) > provisioned / 2
@@ -154,7 +154,7 @@ async fn of_stream(access: &Access, table: &Described, found: &mut Vec<Finding>)
 }
 
 fn of_writing(table: &Described, found: &mut Vec<Finding>) {
-    let Some(write) = table.shape.takes() else { return };
+    let Some(write) = table.shape.write_capacity() else { return };
     found.push(Finding::warning(
         format!("the table and its indexes allow {write} write units a second; a transaction takes two per KiB"),
         "raise this limit for the first copy, or switch the table to on-demand billing",
@@ -162,7 +162,7 @@ fn of_writing(table: &Described, found: &mut Vec<Finding>) {
 }
 
 /// Adds a note if driftless will create the checkpoint table, or an error if another program uses that table.
-async fn of_ours(access: &Access, found: &mut Vec<Finding>) {
+async fn of_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
     match create::find_own(access).await {
         Err(error) => found.push(Finding::of_error(&error)),
         Ok(None) => {

@@ -3,17 +3,17 @@
 //!
 //! The positions are in another table than the data. So they remain if an operator deletes the data table, or restores
 //! an older state of it. A claim notices that by the table's id: DynamoDB gives a new table another id, even if the
-//! name is the same. The claim then begins a new division of the lanes. The lanes start at the old frontier, with a
-//! mark that the table lacks the earlier data.
+//! name is the same. The claim then replaces all lanes by a new set, a new *division*. The new lanes start at the old
+//! frontier, with a mark that says that the table lacks the earlier data.
 
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{CancellationReason, Delete, TransactWriteItem};
 
 use super::change::Change;
-use super::connect::{Access, passes};
+use super::connect::{Access, is_transient};
 use super::fault::{Cause, cause, of_cause, of_code};
+use super::inspect;
 use super::ledger::{self, Own, SLOTS, Stream, n, s};
-use super::look;
 use super::txn::{self, incomplete};
 use super::writer::DynamoLane;
 use crate::backends::conditional::{Claimed, Known};
@@ -38,7 +38,7 @@ pub async fn claim(
     };
     let mut actions = Vec::new();
     if let Some(known) = known.as_mut().filter(|_| takeover.divides) {
-        look::exact(access, &claim.stream, known).await?;
+        inspect::reread_lanes(access, &claim.stream, known).await?;
         actions = divide(access, claim, known, &division, &table_id)?;
     }
     let version = known.as_ref().map_or(0, |known| known.own.version) + 1;
@@ -46,12 +46,12 @@ pub async fn claim(
     actions.push(main_record(access, claim, &stream)?);
     actions.push(lane_record(access, claim, takeover, &division)?);
     if !takeover.foreign {
-        actions.push(hold(access, &claim.stream, holder.as_deref())?);
+        actions.push(reserve(access, &claim.stream, holder.as_deref())?);
     }
     if !write(access, &claim.to_string(), actions).await? {
         return Ok(None);
     }
-    let (lane, base) = look::lane(access, &claim.stream, &division, claim.lane).await?;
+    let (lane, base) = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.epoch);
     let lane = lane.ok_or_else(|| Error::fenced(format!("{claim}: another process has claimed it")))?;
     if let Some(Known { own, .. }) = known {
@@ -66,15 +66,15 @@ pub async fn claim(
 
 /// Builds the action that writes the stream's main record, if the record still has the previous version.
 fn main_record(access: &Access, claim: &Claim, stream: &Stream) -> Result<TransactWriteItem> {
-    let mut record = Change::of(ledger::key(claim.stream.as_str(), ledger::ONE));
+    let mut record = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
     for (name, value) in stream.item(claim.stream.as_str()) {
         if name != ledger::STREAM && name != ledger::RECORD {
             record.set(&name, value);
         }
     }
     match stream.version {
-        1 => record.absent(),
-        version => record.same("Version", n(version - 1)),
+        1 => record.require_absent(),
+        version => record.require("Version", n(version - 1)),
     }
     record.action(&access.options().checkpoints)
 }
@@ -86,20 +86,20 @@ fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &s
     match &takeover.lane {
         None => {
             lane.set("Number", n(0));
-            lane.absent();
+            lane.require_absent();
         }
         Some(found) => {
-            lane.same("Epoch", n(found.epoch));
+            lane.require("Epoch", n(found.epoch));
             if claim.still.is_some() {
-                lane.same("Number", n(found.number));
+                lane.require("Number", n(found.number));
             }
         }
     }
     lane.action(&access.options().checkpoints)
 }
 
-/// Builds the actions that end the present division of the lanes, and write their frontier into the division `next`.
-/// `table_id` is the id of the data table.
+/// Builds the actions that delete the current lanes, and save their frontier as the start of the next set of lanes.
+/// `next` names that set (division). `table_id` is the id of the data table.
 fn divide(
     access: &Access,
     claim: &Claim,
@@ -123,8 +123,8 @@ fn divide(
     Ok(actions)
 }
 
-/// Builds the actions that delete the record of each claimed lane, if the lane still has the same epoch, and if `still`
-/// is set, also the same commit number.
+/// Builds the actions that delete the record of each claimed lane, on condition that its epoch is unchanged. If `still`
+/// is set, its commit number must be unchanged, too.
 fn end_lanes(access: &Access, stream: &StreamId, known: &Known<Own>, still: bool) -> Result<Vec<TransactWriteItem>> {
     let claimed = (0..).zip(&known.record.lanes).filter(|(_, lane)| lane.epoch > 0);
     let end = |(number, lane): (u16, &LaneRecord)| {
@@ -156,29 +156,30 @@ fn delete(
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for `stream` and its siblings. `holder` is a removed stream that
-/// still has the reservation, if there is one.
-fn hold(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
-    let mut held = Change::of(ledger::key(ledger::HELD, access.table()));
+/// Builds the action that reserves the data table for the pipeline that `stream` belongs to. `holder` is a removed
+/// stream that still has the reservation, if there is one.
+fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
+    let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let pipeline = Slice::pipeline(stream.as_str());
     held.set("By", s(pipeline));
-    held.absent_or("By", &[pipeline, holder.unwrap_or(pipeline)]);
+    held.require_absent_or("By", &[pipeline, holder.unwrap_or(pipeline)]);
     held.action(&access.options().checkpoints)
 }
 
 /// Records the id of the data table, if the table was created only after `stream` was claimed.
 pub async fn note_table(access: &Access, stream: &StreamId, id: &str) -> Result<()> {
-    let mut record = Change::of(ledger::key(stream.as_str(), ledger::ONE));
+    let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
-    record.same("Table", s(access.table()));
-    record.same("TableId", s(""));
+    record.require("Table", s(access.table()));
+    record.require("TableId", s(""));
     // If a condition does not hold, another claim has already recorded the id.
     let action = record.action(&access.options().checkpoints)?;
     write(access, &format!("record which table stream {stream} writes to"), vec![action]).await.map(drop)
 }
 
-/// Runs the transaction `actions`. Returns false if another process was faster. If the answer is lost, returns an
-/// error. The caller must then read the records again, because the transaction may have been applied.
+/// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a transient cause,
+/// such as a conflict. If the answer is lost, returns an error. The caller must then read the records again, because
+/// the transaction may have been applied.
 async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
     let client = access.client().await?;
     let answer = client.transact_write_items().set_transact_items(Some(actions)).send().await;
@@ -189,8 +190,8 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
                 Some(TransactWriteItemsError::TransactionCanceledException(error)) => error.cancellation_reasons(),
                 _ => &[],
             };
-            let fatal = |cause: &Cause| !matches!(cause, Cause::ConditionFailed) && !passes(*cause);
-            match reasons.iter().filter_map(told).find(fatal) {
+            let fatal = |cause: &Cause| !matches!(cause, Cause::ConditionFailed) && !is_transient(*cause);
+            match reasons.iter().filter_map(cause_of).find(fatal) {
                 Some(cause) => Err(of_cause(attempt, cause)),
                 None => Ok(false),
             }
@@ -201,7 +202,7 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
 }
 
 /// Returns why an action of a canceled transaction failed; `None` if it did not fail.
-fn told(reason: &CancellationReason) -> Option<Cause> {
+fn cause_of(reason: &CancellationReason) -> Option<Cause> {
     let code = reason.code().filter(|code| *code != "None")?;
     Some(of_code(code, reason.message().unwrap_or_default()))
 }
@@ -210,10 +211,10 @@ async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item 
     for record in records {
         let key = ledger::key(stream.as_str(), record);
         access
-            .ask("delete old checkpoint records", |client| {
+            .send("delete old checkpoint records", |client| {
                 let table = &access.options().checkpoints;
-                let question = client.delete_item().table_name(table).set_key(Some(key.clone()));
-                async move { question.send().await }
+                let request = client.delete_item().table_name(table).set_key(Some(key.clone()));
+                async move { request.send().await }
             })
             .await?;
     }
@@ -248,7 +249,7 @@ pub async fn beat(access: &Access, stream: &StreamId, number: u16, known: &Known
 /// Deletes the records of a stream. Returns false if the stream was claimed since `known` was read.
 pub async fn forget(access: &Access, stream: &StreamId, known: &Known<Own>) -> Result<bool> {
     let mut actions = end_lanes(access, stream, known, false)?;
-    actions.push(delete(access, stream.as_str(), ledger::ONE, &[("Version", n(known.own.version))])?);
+    actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(known.own.version))])?);
     if !known.record.foreign {
         actions.push(release(access, stream)?);
     }
@@ -263,7 +264,7 @@ pub async fn forget(access: &Access, stream: &StreamId, known: &Known<Own>) -> R
 fn release(access: &Access, stream: &StreamId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(ledger::key(ledger::HELD, access.table())))
+        .set_key(Some(ledger::key(ledger::RESERVED, access.table())))
         .condition_expression("attribute_not_exists(#by) OR #by = :stream")
         .expression_attribute_names("#by", "By")
         .expression_attribute_values(":stream", s(Slice::pipeline(stream.as_str())))

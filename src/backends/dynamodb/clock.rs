@@ -12,21 +12,21 @@ use crate::error::Result;
 /// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
 pub async fn ahead(access: &Access) -> Result<Option<i64>> {
     let clock = Clock::default();
-    // Every answer tells the time, even the error for a missing table.
-    let answer = access.try_ask(|client| {
-        let question = client.describe_table().table_name(access.table()).customize().interceptor(clock.clone());
-        async move { question.send().await }
+    // Every response has a `Date` header, even the error for a missing table.
+    let answer = access.try_send(|client| {
+        let request = client.describe_table().table_name(access.table()).customize().interceptor(clock.clone());
+        async move { request.send().await }
     });
     drop(answer.await?);
-    Ok(clock.second().map(|second| second - here()))
+    Ok(clock.second().map(|second| second - local_time()))
 }
 
-/// Returns this machine's time, in seconds since the Unix epoch. It is used if the service does not tell its own.
-pub fn here() -> i64 {
+/// Returns this machine's time, in seconds since the Unix epoch. It is the fallback if a response has no time.
+pub fn local_time() -> i64 {
     std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// Notes the service's time when an answer arrives.
+/// An interceptor that saves the `Date` header of each response.
 #[derive(Clone, Debug, Default)]
 pub struct Clock(Arc<Mutex<Option<i64>>>);
 

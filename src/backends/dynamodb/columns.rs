@@ -13,7 +13,7 @@ use crate::convert::columns::{Columns, Description, Type, bytes};
 use crate::error::Result;
 use crate::model::{Row, Table};
 
-/// Reads the items of a raw table as columns. Remembers how the last table stores its keys.
+/// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]
 pub(super) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
 

@@ -16,31 +16,31 @@ use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
+use super::address::LastAddress;
 use super::fault::{Cause, cause, fault};
 use super::options::Options;
-use super::pace::Pace;
-use super::way::Way;
+use super::rate_limit::RateLimit;
 use crate::aws::{Account, endpoint, find, parts};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 
 /// LIMIT: how long a request may take. The service usually answers within about ten milliseconds, and sends a page of 1
 /// MB within a few hundred.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// LIMIT: how long it may take to connect. That needs a round trip or two.
-const DIAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how many times to send a request that is safe to repeat, before the caller gets the error. If the service
 /// answers each time, that takes about three seconds.
 const TRIES: u32 = 8;
-/// LIMIT: for how long driftless may save unused read units, to take them later. DynamoDB saves the unused units of
-/// five minutes, but other programs need some of them, too.
-const SAVED: Duration = Duration::from_secs(100);
+/// LIMIT: how long unused read units stay available for a burst. DynamoDB keeps five minutes of burst capacity, but
+/// other programs need some of it, too.
+const BURST: Duration = Duration::from_secs(100);
 /// The first pause between two attempts.
 const FIRST: Duration = Duration::from_millis(25);
 /// LIMIT: the longest pause between two attempts.
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// The access to one table. Cheap to clone; all clones share its connections and its rate limits.
+/// A handle for requests to one table. Cheap to clone; all clones share its connections and its rate limits.
 #[derive(Clone)]
 pub struct Access(Arc<Inner>);
 
@@ -49,40 +49,40 @@ struct Inner {
     found: OnceCell<SdkConfig>,
     client: OnceCell<Client>,
     streams: OnceCell<aws_sdk_dynamodbstreams::Client>,
-    way: Way,
-    way_of_stream: Way,
-    reads: Pace,
-    writes: Pace,
+    address: LastAddress,
+    stream_address: LastAddress,
+    reads: RateLimit,
+    writes: RateLimit,
     /// Write units a second that the table allowed when it was last described; `None` if it has no limit.
     write_units: Mutex<Option<i64>>,
     /// Set once a request has succeeded. If the service refuses the credentials after that, they are being replaced.
-    known: OnceLock<()>,
+    has_succeeded: OnceLock<()>,
     /// When a request first got no answer. `None` if the service has answered since.
-    silent: Mutex<Option<Instant>>,
+    unavailable_since: Mutex<Option<Instant>>,
 }
 
 /// The result of a call of the AWS client.
 pub type Answer<T, E> = Result<T, SdkError<E>>;
 
 impl Access {
-    /// Creates the access to the table in `options`. Connects to nothing yet.
+    /// Creates a handle for the table in `options`. Connects to nothing yet.
     pub fn new(options: &Options) -> Self {
         Self(Arc::new(Inner {
             options: options.clone(),
             found: OnceCell::new(),
             client: OnceCell::new(),
             streams: OnceCell::new(),
-            way: Way::default(),
-            way_of_stream: Way::default(),
-            reads: Pace::new(options.most_units(None)),
-            writes: Pace::new(None),
+            address: LastAddress::default(),
+            stream_address: LastAddress::default(),
+            reads: RateLimit::new(options.max_read_units(None)),
+            writes: RateLimit::new(None),
             write_units: Mutex::default(),
-            known: OnceLock::new(),
-            silent: Mutex::default(),
+            has_succeeded: OnceLock::new(),
+            unavailable_since: Mutex::default(),
         }))
     }
 
-    /// Returns the options from which the access was created.
+    /// Returns the table's options.
     pub fn options(&self) -> &Options {
         &self.0.options
     }
@@ -93,15 +93,15 @@ impl Access {
     }
 
     /// Returns the rate limit for reading items.
-    pub fn reads(&self) -> &Pace {
+    pub fn reads(&self) -> &RateLimit {
         &self.0.reads
     }
 
-    /// Notes how many units a second the table provides. `read` is `None` for an on-demand table. `write` is `None` if
-    /// writes have no limit.
-    pub fn provides(&self, read: Option<i64>, write: Option<i64>) {
-        let saved = if read.is_some() { SAVED } else { Duration::ZERO };
-        self.reads().limit(self.options().most_units(read), saved);
+    /// Records the table's capacity in units a second, and adjusts the read limit. `read` is `None` for an on-demand
+    /// table. `write` is `None` if writes have no limit.
+    pub fn set_capacity(&self, read: Option<i64>, write: Option<i64>) {
+        let burst = if read.is_some() { BURST } else { Duration::ZERO };
+        self.reads().limit(self.options().max_read_units(read), burst);
         *self.0.write_units.lock().unwrap_or_else(PoisonError::into_inner) = write;
     }
 
@@ -111,7 +111,7 @@ impl Access {
     }
 
     /// Returns the rate limit for writing items.
-    pub fn writes(&self) -> &Pace {
+    pub fn writes(&self) -> &RateLimit {
         &self.0.writes
     }
 
@@ -128,18 +128,18 @@ impl Access {
 
     /// Appends table, region and address to `attempt`, for an error message.
     pub fn at(&self, attempt: &str) -> String {
-        self.named(attempt, &self.0.way)
+        self.named(attempt, &self.0.address)
     }
 
     /// Works like [`Access::at`] for requests to the table's stream, which may have an address of its own.
     pub fn at_stream(&self, attempt: &str) -> String {
-        self.named(attempt, &self.0.way_of_stream)
+        self.named(attempt, &self.0.stream_address)
     }
 
-    fn named(&self, attempt: &str, way: &Way) -> String {
+    fn named(&self, attempt: &str, address: &LastAddress) -> String {
         let table = Some(self.table()).filter(|table| !attempt.contains(table)).map(|table| format!("table {table}"));
         let region = self.0.found.get().and_then(SdkConfig::region).map(|region| format!("region {region}"));
-        let place: Vec<String> = [table, region, way.name()].into_iter().flatten().collect();
+        let place: Vec<String> = [table, region, address.name()].into_iter().flatten().collect();
         if place.is_empty() { attempt.to_owned() } else { format!("{attempt} ({})", place.join(", ")) }
     }
 
@@ -148,19 +148,19 @@ impl Access {
     where
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        self.told(&self.at(attempt), error)
+        self.translate(&self.at(attempt), error)
     }
 
     /// Works like [`Access::fault`], but `at` already names table, region and address. If the service refuses
     /// credentials that it has accepted before, the error is transient, because the credentials are being replaced.
-    pub fn told<E, R>(&self, at: &str, error: &SdkError<E, R>) -> Error
+    pub fn translate<E, R>(&self, at: &str, error: &SdkError<E, R>) -> Error
     where
         SdkError<E, R>: std::error::Error,
         E: ProvideErrorMetadata + std::error::Error + 'static,
         R: 'static,
     {
         let told = fault(at, error);
-        let is_replaced = cause(error) == Cause::BadKeys && self.0.known.get().is_some();
+        let is_replaced = cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
         if is_replaced { Error::transient(told.to_string()) } else { told }
     }
 
@@ -169,7 +169,7 @@ impl Access {
         let make = || async {
             let (found, options) = (self.found().await?, self.options());
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
-                .interceptor(self.0.way.clone())
+                .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts());
             config.set_endpoint_url(endpoint(found, &account(options), options.endpoint.as_ref(), "DynamoDB")?);
@@ -183,7 +183,7 @@ impl Access {
         let make = || async {
             let (found, options) = (self.found().await?, self.options());
             let mut config = aws_sdk_dynamodbstreams::config::Builder::from(found)
-                .interceptor(self.0.way_of_stream.clone())
+                .interceptor(self.0.stream_address.clone())
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts());
             let of_table = options.endpoint.as_ref().filter(|url| has_streams(url));
@@ -205,17 +205,17 @@ impl Access {
         self.0.streams.get_or_try_init(make).await
     }
 
-    /// Sends a request that is safe to repeat. If the service is away or throttles, pauses and sends it again.
-    pub async fn ask<T, E, F>(&self, attempt: &str, question: impl Fn(Client) -> F) -> Result<T>
+    /// Sends a request that is safe to repeat. Retries with backoff after a transient error.
+    pub async fn send<T, E, F>(&self, attempt: &str, request: impl Fn(Client) -> F) -> Result<T>
     where
         F: Future<Output = Answer<T, E>>,
         E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
-        self.try_ask(question).await?.map_err(|error| self.fault(attempt, &error))
+        self.try_send(request).await?.map_err(|error| self.fault(attempt, &error))
     }
 
-    /// Works like [`Access::ask`], but returns an error of the service untranslated.
-    pub async fn try_ask<T, E, F>(&self, question: impl Fn(Client) -> F) -> Result<Answer<T, E>>
+    /// Works like [`Access::send`], but returns an error of the service untranslated.
+    pub async fn try_send<T, E, F>(&self, request: impl Fn(Client) -> F) -> Result<Answer<T, E>>
     where
         F: Future<Output = Answer<T, E>>,
         E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
@@ -224,18 +224,19 @@ impl Access {
         let mut backoff = Backoff::new(FIRST, LONGEST);
         for left in (0..TRIES).rev() {
             let asked = Instant::now();
-            let answer = question(client.clone()).await;
-            let is_in_vain = self.is_in_vain(asked, answer.as_ref().is_err_and(|error| cause(error) == Cause::Away));
+            let answer = request(client.clone()).await;
+            let should_give_up =
+                self.should_give_up(asked, answer.as_ref().is_err_and(|error| cause(error) == Cause::Unavailable));
             match answer {
-                Err(error) if left > 0 && !is_in_vain && passes(cause(&error)) => {
+                Err(error) if left > 0 && !should_give_up && is_transient(cause(&error)) => {
                     if cause(&error) == Cause::Throttled {
-                        self.0.reads.refused();
+                        self.0.reads.throttled();
                     }
                     backoff.wait().await;
                 }
                 answer => {
                     if answer.is_ok() {
-                        self.0.known.get_or_init(|| ());
+                        self.0.has_succeeded.get_or_init(|| ());
                     }
                     return Ok(answer);
                 }
@@ -244,26 +245,25 @@ impl Access {
         Err(Error::bug("send a request to DynamoDB: no attempt was made"))
     }
 
-    /// Whether to stop retrying a request, because the service does not answer for long: the request took at least
-    /// [`DIAL`] to fail, and was sent after another one had failed. `asked` is when it was sent. `is_away` tells
-    /// whether it failed for lack of an answer. Without this check, a process that restarts while the source's region
-    /// is down would wait for many timeouts before it writes the changes in its journal.
-    pub fn is_in_vain(&self, asked: Instant, is_away: bool) -> bool {
-        let mut silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_away {
-            *silent = None;
+    /// Whether to stop retrying because the service seems to be down. That is so if the request was sent after an
+    /// earlier failure, and itself took at least [`CONNECT_TIMEOUT`] to fail. `asked` is when it was sent. Without this
+    /// check, a restart during an outage of the source would wait for many timeouts before it applies its journal.
+    pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
+        let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
+        if !is_unavailable {
+            *unavailable_since = None;
             return false;
         }
         let now = Instant::now();
-        now >= asked + DIAL && asked >= *silent.get_or_insert(now)
+        now >= asked + CONNECT_TIMEOUT && asked >= *unavailable_since.get_or_insert(now)
     }
 }
 
-/// Whether the same request may succeed a moment later, after an error with this `cause`.
-pub fn passes(cause: Cause) -> bool {
+/// Whether a retry may succeed after an error with this `cause`.
+pub fn is_transient(cause: Cause) -> bool {
     matches!(
         cause,
-        Cause::Throttled | Cause::Conflict | Cause::Away | Cause::Unreadable | Cause::Expired | Cause::InUse
+        Cause::Throttled | Cause::Conflict | Cause::Unavailable | Cause::Unreadable | Cause::Expired | Cause::InUse
     )
 }
 
@@ -272,7 +272,7 @@ fn account(options: &Options) -> Account {
     Account { resource: format!("table {table}"), region, profile, role_arn, keys, insecure }
 }
 
-/// The ends of AWS's own host names, in each of AWS's partitions.
+/// The suffixes of AWS's own host names, in each of AWS's partitions.
 const AWS: [&str; 14] = [
     ".amazonaws.com",
     ".api.aws",
@@ -300,7 +300,7 @@ fn has_streams(url: &str) -> bool {
 }
 
 fn timeouts() -> TimeoutConfig {
-    TimeoutConfig::builder().connect_timeout(DIAL).operation_attempt_timeout(PATIENCE).build()
+    TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).operation_attempt_timeout(REQUEST_TIMEOUT).build()
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Creates the tables of a destination: the checkpoint table and the data table. The data table is like the one that
 //! Teleport would create, or like the source's. Never changes a table that another program created.
 //!
-//! A table is created in steps, because expiry and backups can be set only once it exists. So before the first step
-//! driftless notes in the checkpoint table which table it creates, and after the last step it deletes the note. After a
-//! crash the next process finishes the table, and can tell it from one that another program created.
+//! A table is created in steps, because expiry and backups can be set only once it exists. Before the first step,
+//! driftless writes a marker into the checkpoint table. After the last step, it deletes the marker. After a crash, the
+//! marker tells the next process that the table is driftless's own and must be finished.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 
 /// LIMIT: how long to wait for a new table. It is ready within a minute; with indexes it may take several.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// The first and the longest pause before driftless looks again whether a new table is ready. DynamoDB needs some
-/// seconds to create a table, and an emulator none.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
+/// The first and the longest pause between two checks whether a new table is ready. DynamoDB needs some seconds to
+/// create a table, and an emulator none.
+const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-fn ours() -> Shape {
+fn checkpoint_shape() -> Shape {
     let text = |name: &str| Part { name: name.to_owned(), kind: 'S' };
     Shape { hash: text(STREAM), range: Some(text(RECORD)), expiry: None, stream: None, ..Shape::teleport(None) }
 }
@@ -40,7 +40,7 @@ fn ours() -> Shape {
 pub async fn find_own(access: &Access) -> Result<Option<Described>> {
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
-        Some(found) if !found.shape.has_key_of(&ours()) => Err(Error::config(format!(
+        Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
             "use table {name} for checkpoints: another program uses it, with key {}; set another `checkpoint_table`",
             found.shape.key()
         ))),
@@ -53,7 +53,7 @@ pub async fn own(access: &Access) -> Result<()> {
     let name = &access.options().checkpoints;
     match find_own(access).await? {
         Some(_) => wait(access, name).await.map(drop),
-        None => make(access, name, &ours()).await.map(drop),
+        None => make(access, name, &checkpoint_shape()).await.map(drop),
     }
 }
 
@@ -80,26 +80,26 @@ pub async fn data(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
     let table = match find_data(access, shape).await? {
         Some(_) => {
-            tell_if_it_expires(access, shape).await;
+            warn_if_expiry_differs(access, shape).await;
             wait(access, name).await?
         }
         None => {
-            let paid = shape.clone().paid(&access.options().capacity);
-            tell(access, shape, &paid);
-            note(access).await?;
+            let paid = shape.clone().with_billing(&access.options().capacity);
+            log_differences(access, shape, &paid);
+            mark_unfinished(access).await?;
             make(access, name, &paid).await?
         }
     };
     if is_unfinished(access).await? {
-        expire(access, name, shape).await?;
-        recover(access, name).await?;
-        forget(access).await?;
+        enable_expiry(access, name, shape).await?;
+        enable_backups(access, name).await?;
+        mark_finished(access).await?;
     }
     Ok(table.id)
 }
 
-/// Logs how the new table `made` differs from the table `source` at the source.
-fn tell(access: &Access, source: &Shape, made: &Shape) {
+/// Logs how the new table, `made`, differs from the source's table.
+fn log_differences(access: &Access, source: &Shape, made: &Shape) {
     let (table, write) = (access.table(), |shape: &Shape| shape.units.map(|(_, write)| write));
     if source.kms {
         tracing::warn!(
@@ -119,7 +119,7 @@ fn tell(access: &Access, source: &Shape, made: &Shape) {
 
 /// Warns if the destination's table expires items that the source keeps. Gives no warning if it cannot read the table's
 /// expiry, because the access policy need not allow that request.
-async fn tell_if_it_expires(access: &Access, source: &Shape) {
+async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
     let table = access.table();
     if let Ok(Some(attribute)) = describe::expiry(access, table).await
         && source.expiry.as_ref() != Some(&attribute)
@@ -134,31 +134,31 @@ async fn tell_if_it_expires(access: &Access, source: &Shape) {
 }
 
 /// Records in the checkpoint table that the data table is being created.
-async fn note(access: &Access) -> Result<()> {
-    let (ours, item) = (&access.options().checkpoints, ledger::key(ledger::MADE, access.table()));
-    let put = access.ask("record that the table is being created", |client| {
-        let question = client.put_item().table_name(ours).set_item(Some(item.clone()));
-        async move { question.send().await }
+async fn mark_unfinished(access: &Access) -> Result<()> {
+    let (ours, item) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
+    let put = access.send("record that the table is being created", |client| {
+        let request = client.put_item().table_name(ours).set_item(Some(item.clone()));
+        async move { request.send().await }
     });
     put.await.map(drop)
 }
 
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &Access) -> Result<bool> {
-    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::MADE, access.table()));
-    let get = access.ask("read whether the table was fully created", |client| {
-        let question = client.get_item().table_name(ours).set_key(Some(key.clone())).consistent_read(true);
-        async move { question.send().await }
+    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
+    let get = access.send("read whether the table was fully created", |client| {
+        let request = client.get_item().table_name(ours).set_key(Some(key.clone())).consistent_read(true);
+        async move { request.send().await }
     });
     Ok(get.await?.item.is_some())
 }
 
-/// Deletes the record that [`note`] wrote, because the data table is finished.
-async fn forget(access: &Access) -> Result<()> {
-    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::MADE, access.table()));
-    let delete = access.ask("record that the table is fully created", |client| {
-        let question = client.delete_item().table_name(ours).set_key(Some(key.clone()));
-        async move { question.send().await }
+/// Deletes the marker that [`mark_unfinished`] wrote.
+async fn mark_finished(access: &Access) -> Result<()> {
+    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
+    let delete = access.send("record that the table is fully created", |client| {
+        let request = client.delete_item().table_name(ours).set_key(Some(key.clone()));
+        async move { request.send().await }
     });
     delete.await.map(drop)
 }
@@ -173,8 +173,8 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
     let stream = view.map(|view| StreamSpecification::builder().stream_enabled(true).stream_view_type(view).build());
     let stream = stream.transpose().map_err(|_| incomplete())?;
     let answer = access
-        .try_ask(|client| {
-            let question = client
+        .try_send(|client| {
+            let request = client
                 .create_table()
                 .table_name(name)
                 .set_attribute_definitions(Some(attributes.clone()))
@@ -187,7 +187,7 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
                 .set_on_demand_throughput(most(shape.most))
                 .set_deletion_protection_enabled(shape.protected.then_some(true))
                 .set_table_class(shape.infrequent.then_some(TableClass::StandardInfrequentAccess));
-            async move { question.send().await }
+            async move { request.send().await }
         })
         .await?;
     match answer {
@@ -200,11 +200,11 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
 }
 
 async fn wait(access: &Access, name: &str) -> Result<Described> {
-    let (begun, mut backoff) = (Instant::now(), Backoff::new(LOOKS.0, LOOKS.1));
+    let (begun, mut backoff) = (Instant::now(), Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1));
     loop {
         match describe(access, name).await? {
             Some(found) if found.ready => return Ok(found),
-            _ if begun.elapsed() > PATIENCE => {
+            _ if begun.elapsed() > READY_TIMEOUT => {
                 return Err(Error::transient(format!("create table {name}: it is not ready after ten minutes")));
             }
             _ => backoff.wait().await,
@@ -212,7 +212,7 @@ async fn wait(access: &Access, name: &str) -> Result<Described> {
     }
 }
 
-async fn expire(access: &Access, name: &str, shape: &Shape) -> Result<()> {
+async fn enable_expiry(access: &Access, name: &str, shape: &Shape) -> Result<()> {
     let Some(attribute) = &shape.expiry else { return Ok(()) };
     let is_set = async || Ok::<_, Error>(describe::expiry(access, name).await?.as_ref() == Some(attribute));
     // The service refuses to set an expiry that is set already.
@@ -222,9 +222,9 @@ async fn expire(access: &Access, name: &str, shape: &Shape) -> Result<()> {
     let wanted = TimeToLiveSpecification::builder().enabled(true).attribute_name(attribute).build();
     let wanted = wanted.map_err(|_| incomplete())?;
     let answer = access
-        .try_ask(|client| {
-            let question = client.update_time_to_live().table_name(name).time_to_live_specification(wanted.clone());
-            async move { question.send().await }
+        .try_send(|client| {
+            let request = client.update_time_to_live().table_name(name).time_to_live_specification(wanted.clone());
+            async move { request.send().await }
         })
         .await?;
     match answer {
@@ -235,17 +235,17 @@ async fn expire(access: &Access, name: &str, shape: &Shape) -> Result<()> {
     }
 }
 
-async fn recover(access: &Access, name: &str) -> Result<()> {
+async fn enable_backups(access: &Access, name: &str) -> Result<()> {
     if !access.options().recoverable {
         return Ok(());
     }
     let wanted = PointInTimeRecoverySpecification::builder().point_in_time_recovery_enabled(true).build();
     let wanted = wanted.map_err(|_| incomplete())?;
     let attempt = format!("turn on the continuous backups of table {name}");
-    let set = access.ask(&attempt, |client| {
-        let question =
+    let set = access.send(&attempt, |client| {
+        let request =
             client.update_continuous_backups().table_name(name).point_in_time_recovery_specification(wanted.clone());
-        async move { question.send().await }
+        async move { request.send().await }
     });
     set.await.map(drop)
 }

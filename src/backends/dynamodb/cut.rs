@@ -1,8 +1,8 @@
 //! Divides Teleport's keys into parts with about the same number of keys, and reads only a few keys for that.
 //!
-//! DynamoDB cannot count keys without reading their items. A *look* requests the first keys of a range. It returns only
-//! keys, but costs units for the size of their items. So [`cuts`] treats the keys as a tree of their characters: a
-//! branch holds all keys that begin alike. A branch is *heavy* if it has as many keys as one look returns, or more.
+//! DynamoDB cannot count keys without reading their items. A *probe* requests the first keys of a range. It returns
+//! only keys, but costs read units for the whole items. So [`cuts`] treats the keys as a tree of their characters: a
+//! branch holds all keys that begin alike. A branch is *heavy* if it has as many keys as one probe returns, or more.
 //! `cuts` splits heavy branches, level by level, until there are several for each part. If a heavy branch is not split,
 //! `cuts` assumes that it has as many keys as the branches beside it.
 
@@ -10,17 +10,17 @@ use std::future::Future;
 
 use crate::error::Result;
 
-/// LIMIT: keys that a look returns.
-const LOOK: usize = 50;
+/// LIMIT: keys that one probe of a range returns.
+const PROBE_KEYS: usize = 50;
 /// [`cuts`] stops splitting when there are this many heavy branches for each part. The more there are, the less the
 /// parts differ in size.
 const BRANCHES: usize = 4;
-/// LIMIT: requests of one call of [`cuts`], which take a second or two in all. Every second request is a look, the
-/// others return one key.
-const QUESTIONS: usize = 300;
+/// LIMIT: requests of one call of [`cuts`], which take a second or two in all. Half of them are probes; the others
+/// return one key.
+const REQUESTS: usize = 300;
 
 /// LIMIT: keys that one call of [`cuts`] reads, however many keys there are.
-pub const MOST: usize = QUESTIONS / 2 * LOOK;
+pub const MOST: usize = REQUESTS / 2 * PROBE_KEYS;
 
 /// A range of keys that begin with the same characters.
 struct Branch {
@@ -34,7 +34,7 @@ struct Branch {
 
 impl Branch {
     fn heavy(&self) -> bool {
-        self.count >= LOOK
+        self.count >= PROBE_KEYS
     }
 }
 
@@ -48,12 +48,12 @@ pub enum Wanted {
 }
 
 /// Sends the requests for keys, and counts how many more are allowed.
-struct Looker<A> {
+struct Prober<A> {
     ask: A,
     left: usize,
 }
 
-impl<A, F> Looker<A>
+impl<A, F> Prober<A>
 where
     A: Fn(String, String, Wanted) -> F,
     F: Future<Output = Result<Vec<String>>>,
@@ -69,11 +69,12 @@ where
         let Some(last) = self.ask(&first, &whole.end, Wanted::Last).await?.pop() else { return Ok(found) };
         let depth = first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
         loop {
-            let next = behind(&first, depth);
+            let next = prefix_end(&first, depth);
             let is_more = next <= last && self.left > 0;
             let beyond = if is_more { self.ask(&next, &whole.end, Wanted::First(1)).await?.pop() } else { None };
             let end = if beyond.is_some() { next } else { whole.end.clone() };
-            let count = if self.left > 0 { self.ask(&first, &end, Wanted::First(LOOK)).await?.len() } else { LOOK };
+            let count =
+                if self.left > 0 { self.ask(&first, &end, Wanted::First(PROBE_KEYS)).await?.len() } else { PROBE_KEYS };
             found.push(Branch { first, end, count, is_split: false });
             let Some(beyond) = beyond else { return Ok(found) };
             first = beyond;
@@ -95,24 +96,24 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let mut looker = Looker { ask, left: QUESTIONS };
-    let seen = looker.ask(from, end, Wanted::First(LOOK)).await?;
+    let mut prober = Prober { ask, left: REQUESTS };
+    let seen = prober.ask(from, end, Wanted::First(PROBE_KEYS)).await?;
     let Some(first) = seen.first() else { return Ok(Vec::new()) };
     let mut all = vec![Branch { first: first.clone(), end: end.to_owned(), count: seen.len(), is_split: false }];
     let (mut level, mut families) = (0..1, Vec::new());
     let heavy = |all: &[Branch]| all.iter().filter(|branch| branch.heavy()).count();
-    while looker.left > 0 && (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
+    while prober.left > 0 && (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
         let next = all.len();
         for at in level {
-            if all[at].heavy() && looker.left > 0 {
-                let inner = looker.split(&all[at]).await?;
+            if all[at].heavy() && prober.left > 0 {
+                let inner = prober.split(&all[at]).await?;
                 families.push((at, all.len()..all.len() + inner.len()));
                 all.extend(inner);
             }
         }
         level = next..all.len();
     }
-    // Counts from the leaves up: the count of a split branch is the sum of its parts' counts.
+    // Count from the leaves up: a split branch has as many keys as its children together.
     for (parent, inner) in families.into_iter().rev() {
         all[parent].count = weigh(&mut all[inner]);
         all[parent].is_split = true;
@@ -122,7 +123,8 @@ where
     Ok(evenly(all, parts))
 }
 
-/// Returns how many keys `branches` have together. A heavy branch that was not split is estimated first.
+/// Returns how many keys `branches` have together. For a heavy branch that was not split, assumes at least the mean
+/// count of the split branches.
 fn weigh(branches: &mut [Branch]) -> usize {
     let known: Vec<usize> = branches.iter().filter(|branch| branch.is_split).map(|branch| branch.count).collect();
     let like_others = known.iter().sum::<usize>() / known.len().max(1);
@@ -145,7 +147,7 @@ fn evenly(branches: Vec<Branch>, parts: usize) -> Vec<String> {
 }
 
 /// Returns the end (exclusive) of all keys that share the characters of `key` up to and including index `depth`.
-fn behind(key: &str, depth: usize) -> String {
+fn prefix_end(key: &str, depth: usize) -> String {
     let Some((at, last)) = key.char_indices().nth(depth) else {
         // `key` has no character at `depth`, so the range holds only `key` itself.
         return format!("{key}\0");
@@ -194,7 +196,7 @@ mod tests {
             assert_eq!(sizes.len(), parts);
             let most = *sizes.iter().max().unwrap();
             assert!(most <= 3 * 40_300 / parts, "{parts}: {sizes:?}");
-            assert!(read <= MOST + QUESTIONS, "{parts}: {read}");
+            assert!(read <= MOST + REQUESTS, "{parts}: {read}");
         }
     }
 

@@ -31,16 +31,16 @@ pub struct Described {
     /// The size in bytes, as the service counted it some hours ago.
     pub bytes: u64,
     /// Whether the table has the layout of Teleport before 2018.
-    pub ancient: bool,
+    pub has_legacy_layout: bool,
 }
 
 /// Reads the description of the table `name`; `None` if there is no such table.
 pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> {
     let attempt = format!("open table {name}");
     let answer = access
-        .try_ask(|client| {
-            let question = client.describe_table().table_name(name);
-            async move { question.send().await }
+        .try_send(|client| {
+            let request = client.describe_table().table_name(name);
+            async move { request.send().await }
         })
         .await?;
     match answer {
@@ -48,8 +48,8 @@ pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> 
             let table = answer.table.ok_or_else(|| Error::corrupt(format!("{attempt}: the answer is empty")))?;
             let found = read(&table).map_err(|error| error.during(&attempt))?;
             if name == access.table() {
-                // The table's units may have changed since the last look.
-                access.provides(found.shape.units.map(|(read, _)| read), found.shape.takes());
+                // The table's units may have changed since it was last described.
+                access.set_capacity(found.shape.units.map(|(read, _)| read), found.shape.write_capacity());
             }
             Ok(Some(found))
         }
@@ -74,9 +74,9 @@ pub async fn present(access: &Access, name: &str) -> Result<Described> {
 /// Reads which attribute holds the expiry time of the items in the table `name`; `None` if they do not expire.
 pub async fn expiry(access: &Access, name: &str) -> Result<Option<String>> {
     let answer = access
-        .ask(&format!("read the expiry of table {name}"), |client| {
-            let question = client.describe_time_to_live().table_name(name);
-            async move { question.send().await }
+        .send(&format!("read the expiry of table {name}"), |client| {
+            let request = client.describe_time_to_live().table_name(name);
+            async move { request.send().await }
         })
         .await?;
     let on = |status: &TimeToLiveStatus| matches!(status, TimeToLiveStatus::Enabled | TimeToLiveStatus::Enabling);
@@ -129,14 +129,14 @@ fn read(table: &TableDescription) -> Result<Described> {
     let stream = table.stream_specification().filter(|stream| stream.stream_enabled());
     let infrequent = table.table_class_summary().and_then(|class| class.table_class());
     Ok(Described {
-        id: table.table_id().map_or_else(|| made(table), str::to_owned),
+        id: table.table_id().map_or_else(|| fallback_id(table), str::to_owned),
         arn: table.table_arn().unwrap_or_default().to_owned(),
         replicas: replicas(table),
         stream: stream.and(table.latest_stream_arn()).map(str::to_owned),
         ready: matches!(table.table_status(), Some(TableStatus::Active | TableStatus::Updating)),
         items: table.item_count().and_then(|items| u64::try_from(items).ok()).unwrap_or(0),
         bytes: table.table_size_bytes().and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0),
-        ancient: attributes.iter().any(|attribute| attribute.attribute_name() == "Key"),
+        has_legacy_layout: attributes.iter().any(|attribute| attribute.attribute_name() == "Key"),
         shape: Shape {
             hash,
             range,
@@ -172,7 +172,7 @@ fn replicas(table: &TableDescription) -> Vec<String> {
 
 /// Returns an identifier for a table to which the service gives no id, as DynamoDB Local does. It consists of the ARN
 /// and the time of creation.
-fn made(table: &TableDescription) -> String {
+fn fallback_id(table: &TableDescription) -> String {
     let at = table.creation_date_time().map(|at| at.as_nanos().to_string());
     format!("{} {}", table.table_arn().unwrap_or_default(), at.unwrap_or_default())
 }

@@ -8,7 +8,7 @@ use crate::backends::dynamodb::{
     Access, BACKEND, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units,
 };
 use crate::backends::endpoint::facts::Facts;
-use crate::backends::endpoint::{Endpoint, Replicas, Side, Special, Wanted};
+use crate::backends::endpoint::{Endpoint, Extension, Replicas, Side, Wanted};
 use crate::error::Result;
 use crate::model::{Finding, Layout, Table};
 use crate::sink::Sink;
@@ -36,11 +36,11 @@ pub(super) fn open(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Endpo
         followed: store.clone(),
         store,
         place: format!("dynamodb {}{region}", settings.table),
-        special: Arc::new(Place { access }),
+        extension: Arc::new(Place { access }),
     }
 }
 
-/// Implements [`Special`] for one table.
+/// Implements [`Extension`] for one table.
 struct Place {
     access: Access,
 }
@@ -58,7 +58,7 @@ impl Place {
     }
 }
 
-impl Special for Place {
+impl Extension for Place {
     /// Returns the id that the service gave the table. No other table has it.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
@@ -79,7 +79,7 @@ impl Special for Place {
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
-        Box::pin(async { Ok(Box::pin(check::look(&self.access)).await) })
+        Box::pin(async { Ok(Box::pin(check::findings(&self.access)).await) })
     }
 
     fn facts<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {

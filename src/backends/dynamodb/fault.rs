@@ -32,25 +32,25 @@ pub enum Cause {
     /// The credentials lack the permission.
     Denied,
     /// The credentials are not valid.
-    BadKeys,
+    BadCredentials,
     /// The credentials have expired; new ones are loaded.
     Expired,
     /// An item or a request is too large.
     TooLarge,
     /// An index of the table cannot hold an item.
-    Unfit,
+    IndexMismatch,
     /// The account has reached its limit of tables, or of simultaneous changes to tables.
     Limit,
     /// The client cannot make a valid request from its configuration.
-    Unusable,
+    BadConfig,
     /// The service does not answer, or is unavailable at the moment.
-    Away,
+    Unavailable,
     /// The answer is cut off, or is not DynamoDB's.
     Unreadable,
     /// The server does not support the call.
-    Unserved,
+    Unsupported,
     /// The request itself is wrong.
-    Misused,
+    InvalidRequest,
 }
 
 /// Returns the cause of an error of the AWS client.
@@ -69,11 +69,11 @@ where
             of_code(meta.code().unwrap_or_default(), meta.message().unwrap_or_default())
         }
         SdkError::ResponseError(_) => Cause::Unreadable,
-        // driftless had credentials before the first request. If there are none now, their provider does not answer.
+        // Credentials were loaded once at startup. If they are missing now, their provider is unavailable.
         _ if behind::<CredentialsError>(error).is_some() => Cause::Expired,
-        SdkError::ConstructionFailure(_) => Cause::Unusable,
-        SdkError::DispatchFailure(failure) if failure.is_user() => Cause::Unusable,
-        _ => Cause::Away,
+        SdkError::ConstructionFailure(_) => Cause::BadConfig,
+        SdkError::DispatchFailure(failure) if failure.is_user() => Cause::BadConfig,
+        _ => Cause::Unavailable,
     }
 }
 
@@ -105,34 +105,33 @@ pub fn of_code(code: &str, message: &str) -> Cause {
         | "MissingAuthenticationTokenException"
         | "MissingAuthenticationToken"
         | "IncompleteSignatureException"
-        | "SignatureDoesNotMatch" => Cause::BadKeys,
+        | "SignatureDoesNotMatch" => Cause::BadCredentials,
         "ExpiredTokenException" | "ExpiredToken" | "RequestExpired" => Cause::Expired,
         "LimitExceededException" => Cause::Limit,
         "ItemCollectionSizeLimitExceededException" | "ItemCollectionSizeLimitExceeded" => Cause::TooLarge,
         // This case must come before the search for "size": the message may name an attribute with that word.
-        "ValidationException" | "ValidationError" if is_unfit(message) => Cause::Unfit,
+        "ValidationException" | "ValidationError" if is_index_mismatch(message) => Cause::IndexMismatch,
         "ValidationException" | "ValidationError" if message.to_ascii_lowercase().contains("size") => Cause::TooLarge,
-        "UnknownOperationException" => Cause::Unserved,
+        "UnknownOperationException" => Cause::Unsupported,
         "ValidationException"
         | "ValidationError"
         | "SerializationException"
-        | "IdempotentParameterMismatchException" => Cause::Misused,
-        _ => Cause::Away,
+        | "IdempotentParameterMismatchException" => Cause::InvalidRequest,
+        _ => Cause::Unavailable,
     }
 }
 
-/// Parts of the service's messages about a value that the key of an index cannot hold, because it is of another type or
-/// empty.
-const UNFIT: [&str; 2] =
+/// Fragments of DynamoDB's messages for an index key whose value is empty or has the wrong type.
+const INDEX_MISMATCH: [&str; 2] =
     ["Type mismatch for Index Key ", "A value specified for a secondary index key is not supported"];
 
-fn is_unfit(message: &str) -> bool {
-    UNFIT.iter().any(|said| message.contains(said))
+fn is_index_mismatch(message: &str) -> bool {
+    INDEX_MISMATCH.iter().any(|said| message.contains(said))
 }
 
 /// Why an index cannot hold an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unfit {
+pub struct IndexMismatch {
     /// The name of the index.
     pub index: String,
     /// The attribute in the key of the index.
@@ -141,7 +140,7 @@ pub struct Unfit {
     pub kind: Option<String>,
 }
 
-impl Unfit {
+impl IndexMismatch {
     /// Parses a message of the service, which has one of two forms: `… Index Key ATTRIBUTE Expected: S Actual: N
     /// IndexName: INDEX` or `… IndexName: INDEX, IndexKey: ATTRIBUTE`. Neither holds a value. Returns `None` for any
     /// other message.
@@ -151,7 +150,7 @@ impl Unfit {
             attribute: attribute.to_owned(),
             kind: kind.map(str::to_owned),
         };
-        let (_, rest) = message.split_once(UNFIT[0]).or_else(|| message.split_once(UNFIT[1]))?;
+        let (_, rest) = message.split_once(INDEX_MISMATCH[0]).or_else(|| message.split_once(INDEX_MISMATCH[1]))?;
         if let Some((attribute, rest)) = rest.split_once(" Expected: ") {
             let (kind, rest) = rest.split_once(" Actual: ")?;
             return Some(owned(rest.split_once(" IndexName: ")?.1, attribute, Some(kind)));
@@ -171,7 +170,9 @@ where
     let cause = cause(error);
     let said = match error {
         SdkError::ServiceError(service) => Some(answered(service.err(), service.raw())),
-        SdkError::DispatchFailure(_) | SdkError::TimeoutError(_) if cause == Cause::Away => Some(root_cause(error)),
+        SdkError::DispatchFailure(_) | SdkError::TimeoutError(_) if cause == Cause::Unavailable => {
+            Some(root_cause(error))
+        }
         _ => by_system(error),
     };
     because(of_cause(attempt, cause), said)
@@ -193,23 +194,23 @@ pub fn of_cause(attempt: &str, cause: Cause) -> Error {
             Fault::Refused,
             "AWS does not allow this; `driftless check --print-iam` prints the policy that driftless needs",
         ),
-        Cause::BadKeys => (Fault::Refused, "AWS rejects the credentials; check them and this machine's clock"),
+        Cause::BadCredentials => (Fault::Refused, "AWS rejects the credentials; check them and this machine's clock"),
         Cause::Expired => (Fault::Transient, "the credentials have expired, or a clock is wrong"),
         Cause::TooLarge => (Fault::Rejected, "an item, or a key of an index, is larger than DynamoDB allows"),
-        Cause::Unfit => (Fault::Rejected, "an index of the table cannot hold an item"),
+        Cause::IndexMismatch => (Fault::Rejected, "an index of the table cannot hold an item"),
         Cause::Limit => {
             (Fault::Transient, "the account has reached its limit of tables, or of simultaneous changes to tables")
         }
-        Cause::Unusable => {
+        Cause::BadConfig => {
             (Fault::Config, "no valid request can be made from the settings; check `region` and `endpoint`")
         }
-        Cause::Away => (Fault::Transient, "DynamoDB does not answer or is unavailable"),
+        Cause::Unavailable => (Fault::Transient, "DynamoDB does not answer or is unavailable"),
         Cause::Unreadable => (
             Fault::Transient,
             "the answer is truncated, or not from DynamoDB; check `endpoint`, and any proxy in front of it",
         ),
-        Cause::Unserved => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
-        Cause::Misused => (Fault::Bug, "DynamoDB rejects the request as invalid"),
+        Cause::Unsupported => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
+        Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
     };
     Error::new(fault, format!("{attempt}: {what}"))
 }
@@ -258,12 +259,12 @@ mod tests {
     fn index_requirement_is_read_from_the_error_message() {
         let wants = |index: &str, attribute: &str, kind: Option<&str>| {
             let (index, attribute, kind) = (index.to_owned(), attribute.to_owned(), kind.map(str::to_owned));
-            Some(super::Unfit { index, attribute, kind })
+            Some(super::IndexMismatch { index, attribute, kind })
         };
-        assert_eq!(super::Unfit::read(MISMATCH), wants("by-size", "size of it", Some("S")));
-        assert_eq!(super::Unfit::read(EMPTY), wants("by-size", "size", None));
+        assert_eq!(super::IndexMismatch::read(MISMATCH), wants("by-size", "size of it", Some("S")));
+        assert_eq!(super::IndexMismatch::read(EMPTY), wants("by-size", "size", None));
         for other in ["", "Type mismatch for Index Key ", "Type mismatch for key k expected: S actual: N"] {
-            assert_eq!(super::Unfit::read(other), None, "{other}");
+            assert_eq!(super::IndexMismatch::read(other), None, "{other}");
         }
     }
 
@@ -275,7 +276,7 @@ mod tests {
             ("ThrottlingException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
             ("ProvisionedThroughputExceededException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
             ("TransactionConflict", "", Conflict, Fault::Transient),
-            ("UnrecognizedClientException", "", BadKeys, Fault::Refused),
+            ("UnrecognizedClientException", "", BadCredentials, Fault::Refused),
             ("ExpiredTokenException", "", Expired, Fault::Transient),
             (
                 "InvalidSignatureException",
@@ -286,17 +287,17 @@ mod tests {
             (
                 "InvalidSignatureException",
                 "The request signature we calculated does not match",
-                BadKeys,
+                BadCredentials,
                 Fault::Refused,
             ),
             ("AccessDeniedException", "", Denied, Fault::Refused),
             ("ValidationException", "Item size has exceeded the maximum allowed size", TooLarge, Fault::Rejected),
-            ("ValidationException", "One or more parameter values were invalid", Misused, Fault::Bug),
-            ("ValidationError", MISMATCH, Unfit, Fault::Rejected),
-            ("ValidationException", EMPTY, Unfit, Fault::Rejected),
-            ("UnknownOperationException", "", Unserved, Fault::Config),
-            ("InternalServerError", "", Away, Fault::Transient),
-            ("SomethingNew", "", Away, Fault::Transient),
+            ("ValidationException", "One or more parameter values were invalid", InvalidRequest, Fault::Bug),
+            ("ValidationError", MISMATCH, IndexMismatch, Fault::Rejected),
+            ("ValidationException", EMPTY, IndexMismatch, Fault::Rejected),
+            ("UnknownOperationException", "", Unsupported, Fault::Config),
+            ("InternalServerError", "", Unavailable, Fault::Transient),
+            ("SomethingNew", "", Unavailable, Fault::Transient),
         ] {
             let error = said(code, message);
             assert_eq!(cause(&error), wanted, "{code}");
@@ -319,7 +320,7 @@ mod tests {
         let missing = || CredentialsError::not_loaded("planted");
         let wrapped = SdkError::<Said, ()>::dispatch_failure(ConnectorError::other(missing().into(), None));
         assert_eq!(cause(&wrapped), Cause::Expired);
-        assert_eq!(cause(&SdkError::<Said, ()>::timeout_error("planted")), Cause::Away);
+        assert_eq!(cause(&SdkError::<Said, ()>::timeout_error("planted")), Cause::Unavailable);
         // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
         let told = |error| of_credentials("find credentials", "there are none", &error);
         assert_eq!(told(missing()).fault(), Fault::Refused);

@@ -32,7 +32,7 @@ pub fn server_policy(options: &Options) -> Value {
     let allowed = [
         allow(options, "TeleportBackend", &options.table, &SERVER),
         allow(options, "TeleportBackendStream", &format!("{}/stream/*", options.table), &SERVER),
-        // `driftless gate` reads there whether the table was promoted.
+        // `driftless gate` reads from the checkpoint table whether the table was promoted.
         allow(options, "DriftlessGate", &options.checkpoints, &["GetItem", "Query"]),
     ];
     json!({"Version": "2012-10-17", "Statement": allowed})

@@ -56,7 +56,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// LIMIT: how many seconds after its expiry the service still removes an item. After that, the item stays forever.
+/// LIMIT: DynamoDB never deletes an item whose expiry time is more than this many seconds in the past.
 /// <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/ttl-expired-items.html>
 const REMOVED_FOR: i64 = 5 * 365 * 24 * 3600;
 

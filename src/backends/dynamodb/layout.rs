@@ -23,8 +23,8 @@ pub const HASH: &str = "HashKey";
 pub const TELEPORT: &str = "teleport";
 /// The name of the sort key in Teleport's tables.
 pub const PATH: &str = "FullPath";
-/// The end (exclusive) of all of Teleport's sort keys.
-pub const BEHIND: &str = "teleporu";
+/// The exclusive upper bound of Teleport's sort keys.
+pub const PATH_END: &str = "teleporu";
 /// LIMIT: bytes of a sort key, set by DynamoDB.
 const LONGEST_PATH: usize = 1024;
 
@@ -109,7 +109,7 @@ impl Keys {
 /// An empty bound is open. The query includes `to`, so a caller whose range ends before `to` must drop that key.
 pub fn between(from: &[u8], to: &[u8]) -> Option<(String, String)> {
     let path = |key| std::str::from_utf8(key).ok().map(|key| format!("{TELEPORT}{key}"));
-    Some((path(from)?, if to.is_empty() { BEHIND.to_owned() } else { path(to)? }))
+    Some((path(from)?, if to.is_empty() { PATH_END.to_owned() } else { path(to)? }))
 }
 
 /// Whether a table in Teleport's layout can store `key`.
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(of("", ""), ("teleport".into(), "teleporu".into()));
         assert_eq!(of("/a", "/b"), ("teleport/a".into(), "teleport/b".into()));
         assert_eq!(between(b"\xff", b""), None);
-        assert!("teleport\u{10ffff}" < BEHIND);
+        assert!("teleport\u{10ffff}" < PATH_END);
     }
 
     fn audit() -> Keys {

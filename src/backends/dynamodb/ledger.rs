@@ -1,7 +1,7 @@
 //! Encodes and decodes the records of a stream at a destination: the items of the checkpoint table. Pure.
 //!
-//! The keys of a stream are shared among *lanes*, which write at the same time. A *division* is one such way to share
-//! them; a new one begins, for example, when the number of lanes changes. The *frontier* is the position in each
+//! The keys of a stream are shared among *lanes*, which write at the same time. A *division* is one generation of
+//! lanes. A new division begins, for example, when the number of lanes changes. The *frontier* is the position in each
 //! partition that all lanes have reached.
 //!
 //! Every item has the stream's name in `Stream`, its partition key. `Record`, its sort key, says what it is:
@@ -14,9 +14,9 @@
 //! | `beat/<division>/<lane>` | the heartbeat: an epoch and a count |
 //! | `at/<division>/<lane>/<slot>` | partition → position |
 //!
-//! Two kinds of items belong to no stream, and have a mark in `Stream`. [`MADE`] marks the name of a table that
-//! driftless has not fully created yet. [`HELD`] marks the name of a table that one stream has reserved for itself,
-//! with the stream's name in `By`.
+//! Two kinds of items belong to no stream. They have a marker in `Stream`, and a table's name in `Record`.
+//! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the stream named in
+//! `By` has reserved the table.
 //!
 //! A commit is one transaction over its data, the positions that it moves, and the lane's item. It compares the epoch
 //! and the number in that item, and raises the number. A claim raises the epoch. Each division gets a random name that
@@ -43,11 +43,11 @@ pub const STREAM: &str = "Stream";
 pub const RECORD: &str = "Record";
 /// Marks a table that is being created: `Stream` has this text, and `Record` the table's name. No stream can have this
 /// name.
-pub const MADE: &str = "!made";
+pub const UNFINISHED: &str = "!made";
 /// Marks a table that one stream has reserved for itself: `Stream` has this text, and `Record` the table's name.
-pub const HELD: &str = "!held";
+pub const RESERVED: &str = "!held";
 /// The sort key of a stream's main record.
-pub const ONE: &str = "stream";
+pub const MAIN: &str = "stream";
 /// LIMIT: slots for the positions of a lane, one item each. They take at most sixteen of a transaction's hundred
 /// actions. With 500 shards, a slot has some 4 KB, and is always written whole.
 pub const SLOTS: usize = 16;
@@ -69,7 +69,7 @@ pub struct Stream {
     /// The service's id of the data table. A new table of the same name has another id. Empty if the table did not
     /// exist yet, or if the record is older than this field.
     pub table_id: String,
-    /// The name of the present division into lanes.
+    /// The random name of the current generation of lanes (division).
     pub division: String,
     /// The highest epoch that a lane had in any earlier division.
     pub floor: u64,
@@ -78,8 +78,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Returns the record after a claim. `table` has the name and the id of the data table. `division` is that of the
-    /// claimed lane. `version` already counts this write.
+    /// Returns the record after a claim. `table` has the name and the id of the data table. `division` names the
+    /// generation of the claimed lane. `version` already counts this write.
     pub fn after(claim: &Claim, takeover: &Takeover, table: (&str, String), division: &str, version: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, table, table_id) = (claim.owner.0.clone(), table.0.to_owned(), table.1);
@@ -89,11 +89,11 @@ impl Stream {
     }
 }
 
-/// Positions by slot. If a lane lacks a slot, the slot's partitions are at the frontier of the previous division. If
-/// the slot is empty, its partitions have no positions.
+/// A lane's positions, grouped by slot (the item that stores them). If a slot is missing, its partitions are at the
+/// frontier of the previous division. If a slot is empty, its partitions have no positions.
 pub type Slots = BTreeMap<usize, Checkpoint>;
 
-/// Positions that are newer than those in the slots. `None` means that the partition was forgotten.
+/// Positions in the lane's own item, which override those in its slots. `None` means that the partition was forgotten.
 pub type Ahead = BTreeMap<PartitionId, Option<Position>>;
 
 /// What the destination stores about a claimed lane.
@@ -109,7 +109,7 @@ pub struct Lane {
 
 /// The positions that a commit writes: into the lane's own item, and into slots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Places {
+pub struct PositionWrites {
     pub ahead: Ahead,
     pub slots: Vec<(usize, Checkpoint)>,
 }
@@ -130,8 +130,7 @@ pub struct Own {
 }
 
 impl Own {
-    /// Whether the table with this id lacks the stream's data, because the stream wrote to an earlier table of the same
-    /// name.
+    /// Whether the data table was replaced: the stream wrote to a table with another id than `table_id`.
     pub fn lacks(&self, table_id: &str) -> bool {
         !self.table_id.is_empty() && self.table_id != table_id
     }
@@ -179,7 +178,7 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
 /// Decides which positions a commit writes so that the lane reaches `checkpoint`. `room` is the number of slots that
 /// fit into the transaction. `ahead` names the partitions whose positions in the slots are out of date, including those
 /// that the commit moves or forgets. Removes the partitions of written slots from `ahead`.
-pub fn places(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> Places {
+pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {
         let mut waiting = [0_usize; SLOTS];
@@ -191,7 +190,7 @@ pub fn places(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: 
         ahead.retain(|partition| !written.contains(&slot_of(partition, SLOTS)));
     }
     let at = |partition: &PartitionId| checkpoint.names(partition).then(|| checkpoint.get(partition).clone());
-    Places {
+    PositionWrites {
         ahead: ahead.iter().map(|partition| (partition.clone(), at(partition))).collect(),
         slots: written.into_iter().map(|number| (number, slot(checkpoint, number))).collect(),
     }
@@ -209,7 +208,7 @@ pub fn ahead(ahead: &Ahead) -> AttributeValue {
 impl Stream {
     /// Returns the item that holds the record.
     pub fn item(&self, stream: &str) -> Attributes {
-        let mut item = key(stream, ONE);
+        let mut item = key(stream, MAIN);
         for (name, value) in [
             ("Format", n(self.format)),
             ("Owner", s(&self.owner)),
@@ -295,7 +294,7 @@ impl Lane {
 /// Reads all items of a stream; `None` if the stream's main record is not among them.
 pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
     let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
-    let Some((_, main)) = named.iter().find(|(record, _)| record == ONE) else { return Ok(None) };
+    let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
     let Stream { format, owner, layout, extent, lanes, foreign, table, table_id, division, floor, version } =
         Stream::read(main)?;
     let mut own = Own { version, table_id, division, records: Vec::new(), leftovers: Vec::new() };
@@ -305,7 +304,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
         let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS).ok_or_else(broken);
         let number = |text: &str| text.parse::<u16>().map_err(|_| broken());
         match parts[..] {
-            [ONE] => continue,
+            [MAIN] => continue,
             [_, division, ..] if division != own.division => {
                 own.leftovers.push(record);
                 continue;
@@ -325,8 +324,8 @@ pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
         }
         own.records.push(record);
     }
-    // A lane that was not claimed in this division is at the frontier of the previous one. Treat a lane that lacks only
-    // its own item in the same way: another process has just begun a new division, or removed the stream.
+    // An unclaimed lane is at the frontier of the previous division. A lane whose own item is missing counts as
+    // unclaimed, too: another process has just begun a new division, or removed the stream.
     let unclaimed = LaneRecord { checkpoint: Lane::default().checkpoint(&base), ..LaneRecord::default() };
     let lane = |lane: u16| claimed.get(&lane).filter(|lane| lane.epoch > 0).map(|lane| lane.record(&base));
     let found = (0..lanes).map(|number| lane(number).unwrap_or_else(|| unclaimed.clone())).collect();
@@ -464,13 +463,13 @@ mod tests {
             }
             names.extend(moved.into_iter().chain(gone));
             let room = if step == 0 { 99 } else { 1 };
-            let places = places(&checkpoint, &mut names, room);
-            assert!(places.slots.len() <= room);
-            slots += places.slots.len();
+            let writes = writes(&checkpoint, &mut names, room);
+            assert!(writes.slots.len() <= room);
+            slots += writes.slots.len();
             let mut item = item(&super::lane("d", 0), &[("Epoch", n(1)), ("Number", n(step))]);
-            item.insert("Ahead".into(), ahead(&places.ahead));
+            item.insert("Ahead".into(), ahead(&writes.ahead));
             lane = Lane { slots: lane.slots, ..Lane::read(&item).unwrap() };
-            for (number, inside) in places.slots {
+            for (number, inside) in writes.slots {
                 lane.slots.insert(number, read_positions(&positions("s", "r", &inside)).unwrap());
             }
             assert_eq!(lane.checkpoint(&base), checkpoint, "after {step}");
@@ -483,9 +482,9 @@ mod tests {
 
     #[test]
     fn broken_and_newer_records_are_refused() {
-        let newer = item(ONE, &[("Format", n(99))]);
+        let newer = item(MAIN, &[("Format", n(99))]);
         assert!(read(&[newer]).err().unwrap().to_string().contains("newer driftless (format 99)"));
-        for broken in [item(ONE, &[]), item(ONE, &[("Format", s("1"))]), Attributes::new()] {
+        for broken in [item(MAIN, &[]), item(MAIN, &[("Format", s("1"))]), Attributes::new()] {
             assert!(read(&[broken]).is_err());
         }
     }

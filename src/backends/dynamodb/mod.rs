@@ -7,17 +7,18 @@
 //! | `item`, `audit` | Teleport's item in a body; Teleport's audit event in an item; pure |
 //! | `layout`, `shape` | converts keys; describes a table so that another one like it can be created; pure |
 //! | `fault` | translates every error of the client |
-//! | `connect`, `way`, `pace` | region, credentials, the client; where requests go; their rate limit |
+//! | `connect`, `address`, `rate_limit` | region, credentials, the client; where requests go; their rate limit |
 //! | `describe`, `create` | reads the description of a table; creates missing tables at a destination |
 //! | `read`, `cut`, `store` | reads the present state: pages, single keys, ranges |
 //! | `source`, `stream` | the control side of a source; reads the changes of its table |
 //! | `ledger` | the stream records at a destination; pure |
-//! | `sink`, `claim`, `look`, `change` | the control side of a destination: claim, inspect, heartbeat, forget |
+//! | `sink`, `claim`, `inspect`, `change` | the control side of a destination: claim, inspect, heartbeat, forget |
 //! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
 //! | `check`, `units`, `iam` | finds problems; what writing costs; what a policy must allow (the last two pure) |
 //!
 //! driftless only reads a source, except that `manage.stream` lets it switch on the table's stream.
 
+mod address;
 mod audit;
 pub mod body;
 mod change;
@@ -33,13 +34,13 @@ pub mod describe;
 mod endpoint;
 pub mod fault;
 pub mod iam;
+mod inspect;
 pub mod item;
 pub mod layout;
 mod ledger;
-mod look;
 pub mod number;
 pub mod options;
-mod pace;
+mod rate_limit;
 mod read;
 mod settings;
 pub mod shape;
@@ -49,7 +50,6 @@ pub mod store;
 pub mod stream;
 mod txn;
 pub mod units;
-mod way;
 mod writer;
 
 pub use connect::Access;

@@ -63,8 +63,8 @@ fn written(digits: &str, power: i32, before: i32) -> Option<String> {
     })
 }
 
-/// Converts a number to whole seconds, rounded up. If they do not fit into the result, returns the nearest value that
-/// does. Returns `None` if `text` is not a number.
+/// Converts a number to whole seconds, rounded up. Saturates at the bounds of `i64`. Returns `None` if `text` is not a
+/// number.
 pub fn seconds(text: &str) -> Option<i64> {
     let text = canonical(text)?;
     let (negative, plain) = text.strip_prefix('-').map_or((false, text.as_str()), |rest| (true, rest));

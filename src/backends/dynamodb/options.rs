@@ -14,16 +14,15 @@ pub enum Role {
     Sink,
 }
 
-/// The pause between two requests to a shard, unless another one is configured. A shard answers about five requests a
-/// second in all. Each Teleport auth server sends one of them.
+/// The default pause between two requests to a shard. A shard allows about five requests a second for all readers
+/// together. Each Teleport auth server sends one a second.
 pub const READER_PAUSE: Duration = Duration::from_millis(500);
-/// Read units a second that driftless takes from a partition that it shares with other programs. The partition gives
-/// three times as many.
+/// The default limit on read units a second for a Teleport source: a third of what its one partition allows.
 const SHARED_UNITS: u32 = 1_000;
-/// How long it may take until a new record of a stream can be read, unless another time is configured.
+/// The default for how long a new stream record may take to become readable.
 pub const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
-/// How the configuration wants a new table to be billed.
+/// The configured billing of a new table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// True for provisioned units, false for an on-demand table, `None` for the same as the source's table.
@@ -82,7 +81,7 @@ pub struct Options {
     pub role_arn: Option<String>,
     /// An access key and its secret. `None`: those that the AWS library finds in its usual places.
     pub keys: Option<(String, String)>,
-    /// The configured limit on read units a second; see [`Options::most_units`].
+    /// The configured limit on read units a second; see [`Options::max_read_units`].
     pub read_limit: Option<u32>,
     /// How many pipelines read the table at the same time, each with its own rate limit.
     pub readers: u32,
@@ -130,7 +129,7 @@ impl Options {
     /// there is no limit. All data of a Teleport cluster is in one partition. It gives at most 3 000 units, whatever
     /// the table provides, and the cluster's auth servers need some of them. If a source's table has provisioned units,
     /// driftless takes at most a third of them, because the source's own application needs most of them.
-    pub fn most_units(&self, provisioned: Option<i64>) -> Option<u32> {
+    pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);
         let third = provisioned.filter(|_| is_source).map(|units| u32::try_from(units / 3).unwrap_or(u32::MAX));

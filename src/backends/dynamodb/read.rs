@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::body::Attributes;
 use super::connect::Access;
 use super::cut::Wanted;
-use super::layout::{self, BEHIND, HASH, Keys, PATH, TELEPORT};
+use super::layout::{self, HASH, Keys, PATH, PATH_END, TELEPORT};
 use super::ledger::s;
 use super::{body, cut};
 use crate::backoff::jitter;
@@ -25,12 +25,12 @@ const ANSWER: usize = 2 << 20;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
 
-/// LIMIT: [`Reader::together`] reads everything between the wanted keys only if at least this many are wanted.
+/// LIMIT: the fewest keys for which [`Reader::by_range`] queries a range instead of single keys.
 const MANY: usize = 16;
-/// LIMIT: the mean size of an item, in bytes, up to which [`Reader::together`] saves read units. An item that is
-/// requested by its key takes a read unit of 4 KiB for itself.
+/// LIMIT: the mean size of an item, in bytes, up to which [`Reader::by_range`] saves read units. An item that is
+/// requested by key costs a whole read unit of 4 KiB.
 const SMALL: usize = 2 << 10;
-/// LIMIT: how many items [`Reader::together`] may read for each wanted one. If it needs more, the rest are requested by
+/// LIMIT: how many items [`Reader::by_range`] may read for each wanted one. If it needs more, the rest are requested by
 /// their keys.
 const SPARSE: usize = 4;
 
@@ -55,32 +55,32 @@ impl Reader {
     /// included, and come after `after` if it is set. The page has about `bytes` bytes.
     pub async fn query(&self, from: &str, to: &str, after: Option<&str>, bytes: usize) -> Result<Page> {
         let start = after.map(|path| HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))]));
-        self.access.reads().turn().await;
+        self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let answer = self
             .access
-            .ask("read items", |client| {
-                let question = between(client.query().table_name(self.access.table()), from, to)
+            .send("read items", |client| {
+                let request = between(client.query().table_name(self.access.table()), from, to)
                     .consistent_read(true)
                     .set_exclusive_start_key(start.clone())
                     .limit(limit)
                     .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
-        self.access.reads().took(units(answer.consumed_capacity.as_ref()));
+        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
     /// Whether the table has any of Teleport's items.
     pub async fn has_teleport_items(&self) -> Result<bool> {
-        Ok(!self.paths(TELEPORT, BEHIND, Wanted::First(1)).await?.is_empty())
+        Ok(!self.paths(TELEPORT, PATH_END, Wanted::First(1)).await?.is_empty())
     }
 
     /// Reads the first or the last sort keys from `from` (included) to `to` (excluded). Reads with eventual
     /// consistency, which takes half as many read units.
     async fn paths(&self, from: &str, to: &str, wanted: Wanted) -> Result<Vec<String>> {
-        self.access.reads().turn().await;
+        self.access.reads().wait().await;
         let limit = match wanted {
             Wanted::First(most) => i32::try_from(most).unwrap_or(i32::MAX),
             // Two, because the query includes the upper bound, which is not part of the range.
@@ -88,16 +88,16 @@ impl Reader {
         };
         let answer = self
             .access
-            .ask("read keys", |client| {
-                let question = between(client.query().table_name(self.access.table()), from, to)
+            .send("read keys", |client| {
+                let request = between(client.query().table_name(self.access.table()), from, to)
                     .projection_expression(PATH)
                     .scan_index_forward(wanted != Wanted::Last)
                     .limit(limit)
                     .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
-        self.access.reads().took(units(answer.consumed_capacity.as_ref()));
+        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         let path = |item: &Attributes| item.get(PATH).and_then(|path| path.as_s().ok()).cloned();
         let mut paths: Vec<String> = answer.items().iter().filter_map(path).filter(|path| path.as_str() < to).collect();
         if wanted == Wanted::Last {
@@ -109,12 +109,12 @@ impl Reader {
     /// Reads a page of one segment of the table, after the key `after`. The table is divided into `of` segments. The
     /// page has about `bytes` bytes.
     pub async fn scan(&self, segment: i32, of: i32, after: Option<Attributes>, bytes: usize) -> Result<Page> {
-        self.access.reads().turn().await;
+        self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let answer = self
             .access
-            .ask("read items", |client| {
-                let question = client
+            .send("read items", |client| {
+                let request = client
                     .scan()
                     .table_name(self.access.table())
                     .segment(segment)
@@ -123,17 +123,17 @@ impl Reader {
                     .set_exclusive_start_key(after.clone())
                     .limit(limit)
                     .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
-        self.access.reads().took(units(answer.consumed_capacity.as_ref()));
+        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
-    /// Reads the wanted items together with everything between them, for as long as that pays. Returns the wanted items
-    /// that it found, and the keys that are still to be requested. For small items whose keys are close together, this
-    /// takes a fraction of the read units and of the time.
-    pub async fn together<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
+    /// Queries the key range that spans `wanted`, and stops if too few of its items are wanted. Returns the wanted
+    /// items that it found, and the keys that are still to be requested. For small items whose keys are close together,
+    /// this takes a fraction of the read units and of the time.
+    pub async fn by_range<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
         let mut found = Vec::new();
         let mut left: BTreeSet<&[u8]> = wanted.iter().copied().collect();
         while left.len() >= MANY && self.mean() < SMALL {
@@ -170,9 +170,9 @@ impl Reader {
             if !unread.is_empty() {
                 tries -= 1;
                 if tries == 0 {
-                    return Err(Error::transient("read items by key: DynamoDB leaves out some of them each time"));
+                    return Err(Error::transient("read items by key: DynamoDB keeps returning unprocessed keys"));
                 }
-                self.access.reads().refused();
+                self.access.reads().throttled();
                 sleep(jitter(std::time::Duration::from_millis(20))).await;
                 left.extend(unread);
             }
@@ -182,20 +182,20 @@ impl Reader {
 
     async fn batch(&self, now: Vec<Attributes>, found: &mut Vec<Attributes>) -> Result<Vec<Attributes>> {
         const ATTEMPT: &str = "read items by key";
-        self.access.reads().turn().await;
-        let question = KeysAndAttributes::builder().set_keys(Some(now)).consistent_read(true).build();
-        let question = question.map_err(|_| Error::bug(format!("{ATTEMPT}: the request has no keys")))?;
+        self.access.reads().wait().await;
+        let request = KeysAndAttributes::builder().set_keys(Some(now)).consistent_read(true).build();
+        let request = request.map_err(|_| Error::bug(format!("{ATTEMPT}: the request has no keys")))?;
         let mut answer = self
             .access
-            .ask(ATTEMPT, |client| {
-                let question = client
+            .send(ATTEMPT, |client| {
+                let request = client
                     .batch_get_item()
-                    .request_items(self.access.table(), question.clone())
+                    .request_items(self.access.table(), request.clone())
                     .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
-        self.access.reads().took(answer.consumed_capacity().iter().map(|part| units(Some(part))).sum());
+        self.access.reads().consumed(answer.consumed_capacity().iter().map(|part| units(Some(part))).sum());
         let items = answer.responses.take().and_then(|mut tables| tables.remove(self.access.table()));
         found.extend(items.unwrap_or_default());
         let unread = answer.unprocessed_keys.and_then(|mut tables| tables.remove(self.access.table()));
@@ -203,8 +203,8 @@ impl Reader {
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
-    /// it out and returns `None`. `cursor` turns the key into the position for a scan by cursor, or returns `None` for
-    /// any other read.
+    /// it out and returns `None`. For a scan that resumes by cursor, `cursor` returns the item's position. For other
+    /// reads it returns `None`.
     pub fn push(
         &self,
         keys: &Keys,
@@ -238,8 +238,7 @@ impl Reader {
         self.mean.load(Ordering::Relaxed).max(1)
     }
 
-    /// Returns how many items have about `bytes` bytes together. If they turn out larger, the service ends the page at
-    /// 1 MB.
+    /// Estimates how many items fit into `bytes` bytes. If they turn out larger, the service ends the page at 1 MB.
     fn at_once(&self, bytes: usize) -> i32 {
         i32::try_from((bytes / self.mean()).clamp(1, 10_000)).unwrap_or(1)
     }
@@ -248,12 +247,12 @@ impl Reader {
     /// [`cut::cuts`].
     pub async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
         let ask = |from: String, to: String, wanted: Wanted| async move { self.paths(&from, &to, wanted).await };
-        cut::cuts(TELEPORT, BEHIND, parts, ask).await
+        cut::cuts(TELEPORT, PATH_END, parts, ask).await
     }
 }
 
-fn between(question: QueryFluentBuilder, from: &str, to: &str) -> QueryFluentBuilder {
-    question
+fn between(request: QueryFluentBuilder, from: &str, to: &str) -> QueryFluentBuilder {
+    request
         .key_condition_expression("HashKey = :hash AND FullPath BETWEEN :from AND :to")
         .expression_attribute_values(":hash", s(TELEPORT))
         .expression_attribute_values(":from", s(from))

@@ -29,7 +29,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
         let period = keys.duration("audit_retention_period")?.unwrap_or(RETENTION);
         options.retention = (!period.is_zero()).then_some(period);
     }
-    options.insecure = keys.truth("insecure")?.unwrap_or(false);
+    options.insecure = keys.boolean("insecure")?.unwrap_or(false);
     let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
     let (least_read, least_write) = auto_scaling(&keys, &options)?;
     options.region = some("region")?;
@@ -48,7 +48,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
         read: keys.number("read_capacity_units", 1, 1_000_000)?.max(least_read),
         write: keys.number("write_capacity_units", 1, 1_000_000)?.max(least_write),
     };
-    options.recoverable = keys.truth("continuous_backups")?.unwrap_or(false);
+    options.recoverable = keys.boolean("continuous_backups")?.unwrap_or(false);
     match (&access, &secret) {
         (Some(_), None) => return Err(keys.wrong("access_key", "needs `secret_key` beside it")),
         (None, Some(_)) => return Err(keys.wrong("secret_key", "needs `access_key` beside it")),
@@ -120,8 +120,8 @@ impl Settings for Options {
         SourceTraits { forgets: true, is_billed: true, one_lane, extent: vec![format!("table {:?}", self.table)] }
     }
 
-    /// Returns several lanes between two Teleport tables. That costs no consistency: a DynamoDB source orders only the
-    /// changes of the same key, and these always go through the same lane.
+    /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several are safe there:
+    /// a DynamoDB source orders only the changes of the same key, and these always go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
         let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Teleport;
         if is_between_tables { BETWEEN_TABLES } else { 1 }
@@ -191,7 +191,7 @@ fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, O
         "write_max_capacity",
         "write_target_value",
     ]);
-    if keys.truth("auto_scaling")? != Some(true) {
+    if keys.boolean("auto_scaling")? != Some(true) {
         return Ok((None, None));
     }
     if options.layout == Layout::Raw && !options.is_audit {

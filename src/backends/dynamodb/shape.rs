@@ -1,5 +1,5 @@
-//! Describes a table so that another one can be created like it: its key, indexes, billing, expiry and stream, and what
-//! protects it.
+//! Describes a table so that another one can be created like it: its key, indexes, billing, expiry, stream, encryption
+//! and deletion protection.
 //!
 //! The description is stored as JSON in the source's `Table`. A field that was added after the first release is stored
 //! only if it is set. So each release can read what any other has written. Pure.
@@ -36,15 +36,15 @@ pub struct Index {
     pub include: Vec<String>,
     /// Provisioned read and write units; `None` for on-demand billing.
     pub units: Option<(i64, i64)>,
-    /// The most units that an on-demand index may take.
+    /// The maximum throughput of an on-demand index.
     #[serde(default, skip_serializing_if = "is_unset")]
     pub most: Most,
 }
 
-/// LIMIT: write units that a table can have, unless AWS has been asked for more.
+/// LIMIT: AWS's default quota of write units for a table.
 const MOST_UNITS: i64 = 40_000;
 
-/// The most read and write units a second of an on-demand table. `None` means no limit.
+/// The maximum read and write units a second of an on-demand table. `None` means no limit.
 pub type Most = (Option<i64>, Option<i64>);
 
 fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
@@ -70,12 +70,12 @@ pub struct Shape {
     pub expiry: Option<String>,
     /// What the records of the table's stream hold: `NEW_IMAGE`, `NEW_AND_OLD_IMAGES`, … `None` if there is no stream.
     pub stream: Option<String>,
-    /// Whether the table has the class for data that is seldom read.
+    /// Whether the table's class is Standard-Infrequent Access.
     pub infrequent: bool,
-    /// The most units that an on-demand table may take.
+    /// The maximum throughput of an on-demand table.
     #[serde(default, skip_serializing_if = "is_unset")]
     pub most: Most,
-    /// Whether the table cannot be deleted before this protection is switched off.
+    /// Whether deletion protection is on.
     #[serde(default, skip_serializing_if = "is_unset")]
     pub protected: bool,
     /// Whether the table is encrypted with a KMS key of its account, not with a key of DynamoDB's own.
@@ -103,12 +103,12 @@ impl Shape {
         }
     }
 
-    /// Returns how many write units a second a commit may count on; `None` if there is no limit. An index with far
-    /// fewer units than the table slows down the table's writes.
-    pub fn takes(&self) -> Option<i64> {
+    /// Returns how many write units a second the table and its indexes accept; `None` if there is no limit. An index
+    /// with far fewer units than the table slows down the table's writes.
+    pub fn write_capacity(&self) -> Option<i64> {
         let table = self.units.map(|(_, write)| write).or(self.most.1);
-        // LIMIT: assume that an index can take in one second the units that it provides in a minute. It may hold few of
-        // the items, and DynamoDB saves its unused units for five minutes.
+        // LIMIT: assume that an index accepts 60 times its write units. It may hold only few of the items, and DynamoDB
+        // keeps five minutes of burst capacity.
         let a_minute = |write: i64| write.saturating_mul(60);
         let indexes =
             self.global.iter().map(|index| index.units.map(|(_, write)| write).or(index.most.1).map(a_minute));
@@ -130,8 +130,8 @@ impl Shape {
 
     /// Returns the same shape, billed as configured. If no write units are configured, a table gets twice as many as
     /// the source's. driftless writes in transactions, which take two units where the source's own writes may take one.
-    /// In an index, both take the same.
-    pub fn paid(mut self, capacity: &Capacity) -> Self {
+    /// Indexes are not doubled: a transaction costs nothing extra there.
+    pub fn with_billing(mut self, capacity: &Capacity) -> Self {
         let ours = |write: i64| write.saturating_mul(2).min(MOST_UNITS.max(write));
         self.units = capacity.units(self.units.map(|(read, write)| (read, ours(write))));
         for index in &mut self.global {
@@ -149,10 +149,10 @@ impl Shape {
         self.global.iter_mut().for_each(|index| index.most = Most::default());
     }
 
-    /// Whether `other` differs only in the number of its units, and in other settings that can change at any time.
-    pub fn is_but_for_units(&self, other: &Self) -> bool {
+    /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
+    pub fn equals_ignoring_capacity(&self, other: &Self) -> bool {
         let lasting = |shape: &Self| {
-            let mut shape = shape.clone().paid(&Capacity { provisioned: Some(false), read: None, write: None });
+            let mut shape = shape.clone().with_billing(&Capacity { provisioned: Some(false), read: None, write: None });
             shape.unlimited();
             Self { protected: false, kms: false, ..shape }
         };
@@ -175,7 +175,7 @@ impl Shape {
 /// The attribute that holds the expiry time of a table's items; `None` if they do not expire.
 type Expiry = Option<Arc<str>>;
 
-/// Remembers the expiry attributes of tables, so that a description is not decoded for each row. Finds a table by the
+/// Caches the expiry attributes of tables, so that a description is not decoded for each row. Finds a table by the
 /// address of its `Arc`.
 #[derive(Debug, Default)]
 pub struct Expiries(Mutex<Vec<(Arc<Table>, Expiry)>>);
@@ -214,21 +214,24 @@ mod tests {
     #[test]
     fn slowest_index_limits_the_write_rate() {
         let with = |units, all: &[Index]| Shape { global: all.to_vec(), ..Shape::teleport(units) };
-        assert_eq!(with(Some((10, 500)), &[index(Some((1, 700))), index(Some((900, 5)))]).takes(), Some(300));
-        assert_eq!(with(Some((10, 500)), &[]).takes(), Some(500));
-        assert_eq!(with(None, &[index(None)]).takes(), None, "an on-demand table must have no units");
+        assert_eq!(with(Some((10, 500)), &[index(Some((1, 700))), index(Some((900, 5)))]).write_capacity(), Some(300));
+        assert_eq!(with(Some((10, 500)), &[]).write_capacity(), Some(500));
+        assert_eq!(with(None, &[index(None)]).write_capacity(), None, "an on-demand table must have no units");
         let most = |write| (None, Some(write));
         let limited = Shape { most: most(80), ..with(None, &[Index { most: most(1), ..index(None) }]) };
-        assert_eq!(limited.takes(), Some(60));
-        let paid = limited.paid(&Capacity { provisioned: Some(true), read: None, write: Some(7) });
-        assert_eq!((paid.takes(), paid.most, paid.global[0].most), (Some(7), Most::default(), Most::default()));
+        assert_eq!(limited.write_capacity(), Some(60));
+        let paid = limited.with_billing(&Capacity { provisioned: Some(true), read: None, write: Some(7) });
+        assert_eq!(
+            (paid.write_capacity(), paid.most, paid.global[0].most),
+            (Some(7), Most::default(), Most::default())
+        );
     }
 
     #[test]
     fn configured_capacity_overrides_that_of_the_source() {
         let paid = |source: Option<(i64, i64)>, provisioned, read, write| {
             let shape = Shape { global: vec![index(source.map(|_| (7, 8)))], ..Shape::teleport(source) };
-            let shape = shape.paid(&Capacity { provisioned, read, write });
+            let shape = shape.with_billing(&Capacity { provisioned, read, write });
             (shape.units, shape.global[0].units)
         };
         let (each, units) = (None, Some((20, 30)));
@@ -245,7 +248,7 @@ mod tests {
 
     #[test]
     fn write_units_are_doubled_up_to_the_table_limit() {
-        let paid = |write| Shape::teleport(Some((1, write))).paid(&Capacity::default()).units;
+        let paid = |write| Shape::teleport(Some((1, write))).with_billing(&Capacity::default()).units;
         for (write, wanted) in [(1, 2), (20_000, 40_000), (30_000, 40_000), (50_000, 50_000)] {
             assert_eq!(paid(write), Some((1, wanted)));
         }
@@ -254,13 +257,13 @@ mod tests {
     #[test]
     fn tables_that_differ_only_in_units_count_as_equal() {
         let table = Shape::teleport(Some((10, 5)));
-        assert!(table.is_but_for_units(&Shape::teleport(Some((700, 5)))));
+        assert!(table.equals_ignoring_capacity(&Shape::teleport(Some((700, 5)))));
         assert!(
-            !table.is_but_for_units(&Shape::teleport(None)),
+            !table.equals_ignoring_capacity(&Shape::teleport(None)),
             "a provisioned table must differ from an on-demand one"
         );
-        assert!(table.is_but_for_units(&Shape { protected: true, kms: true, ..table.clone() }));
-        assert!(!table.is_but_for_units(&Shape { expiry: None, ..table.clone() }));
+        assert!(table.equals_ignoring_capacity(&Shape { protected: true, kms: true, ..table.clone() }));
+        assert!(!table.equals_ignoring_capacity(&Shape { expiry: None, ..table.clone() }));
     }
 
     #[test]

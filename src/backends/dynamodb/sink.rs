@@ -4,9 +4,9 @@
 //! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
 //! its position.
 //!
-//! driftless creates missing tables: Teleport's and the checkpoint table with the first claim, any other from the
-//! source's description. It never deletes the checkpoint table, even if it is empty: a stream that begins at that
-//! moment would lose its record. An empty table costs nothing.
+//! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
+//! created later, from the source's description. It never deletes the checkpoint table, even if it is empty: a stream
+//! that begins at that moment would lose its record. An empty table costs nothing.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -15,7 +15,7 @@ use super::describe::describe;
 use super::ledger::Own;
 use super::shape::Shape;
 use super::writer::DynamoLane;
-use super::{claim, create, look};
+use super::{claim, create, inspect};
 use crate::backends::conditional::{Claimed, ConditionalSink, Known, Neighbours, Place, Records};
 use crate::error::{Error, Result};
 use crate::ledger::Takeover;
@@ -31,8 +31,8 @@ const SLOTS_EACH: usize = 1;
 /// All items of a Teleport cluster lie in one partition, which gives 1 000 units a second. DynamoDB would refuse a
 /// commit that needs more at once, however often it is retried.
 const BYTES: usize = 384 << 10;
-/// LIMIT: a commit may always hold this many changes and bytes, even if the table has fewer units. DynamoDB lets a
-/// table use up the units that it saved in the last minutes.
+/// LIMIT: a commit may always hold this many changes and bytes, even if the table has fewer units. The table's burst
+/// capacity covers them.
 const LEAST: (usize, usize) = (8, 16 << 10);
 
 /// Returns the most changes and bytes that a commit may hold, for a table with `units` write units a second.
@@ -85,8 +85,8 @@ impl Tables {
     }
 
     /// Fails if a new table has too few write units for the planned commits. The size of commits was decided when the
-    /// lanes were claimed, before the table existed. The next attempt knows the table's units. `known`: the units that
-    /// were known before the table was created.
+    /// lanes were claimed, before the table existed. The next attempt knows the table's units. `known` is the write
+    /// capacity that was known before this table was created.
     fn refuse_if_smaller(&self, known: Option<i64>) -> Result<()> {
         let units = self.access.write_units().filter(|_| known.is_none());
         match units.filter(|units| fitting(Some(*units)) != fitting(None)) {
@@ -131,11 +131,11 @@ impl Records for Tables {
     }
 
     async fn read(&self, stream: &StreamId) -> Result<Option<Known<Own>>> {
-        look::read(&self.access, stream).await
+        inspect::read(&self.access, stream).await
     }
 
     async fn neighbours(&self, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
-        look::neighbours(&self.access, stream).await
+        inspect::neighbours(&self.access, stream).await
     }
 
     fn is_replaced(&self, own: &Own) -> bool {

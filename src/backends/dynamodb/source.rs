@@ -33,8 +33,8 @@ impl DynamoSource {
 impl Source for DynamoSource {
     crate::without!(kept, keep, strained);
 
-    /// Waits until the running tail has found the head, because the service does not tell where an open shard ends.
-    /// Returns an empty checkpoint if this process has no tail and will not open one.
+    /// Waits until the running tail has caught up, because DynamoDB does not report where an open shard ends. Returns
+    /// an empty checkpoint if this process has no tail and will not open one.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             if let Some(head) = self.shared.head().await? {

@@ -3,9 +3,9 @@
 //! *Teleport*: all items have one partition key, so a parallel scan would find them all in one segment. Instead, this
 //! module divides the sort keys into ranges, and queries each range in the order of keys.
 //!
-//! *Raw*: ranges are segments of a parallel scan, whose order is the service's own. A row's position is its number in
-//! the scan and its key, from which a scan can continue. Positions of two scans cannot be compared, so the stream of a
-//! raw table has one lane.
+//! *Raw*: ranges are segments of a parallel scan, whose order is the service's own. A row's position consists of its
+//! ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared, so
+//! the stream of a raw table has one lane.
 //!
 //! Each page begins right after the last key of the page before. All pages are strongly consistent, but they do not
 //! show the table at one moment.
@@ -27,7 +27,7 @@ use crate::store::{Range, Store, between, bounds};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
 const MAX_RANGES: usize = 1024;
-/// Digits of the number that a row has in a scan.
+/// Digits of a row's ordinal in a scan position.
 const DIGITS: usize = 16;
 
 /// Reads the items of one table.
@@ -73,7 +73,7 @@ impl DynamoStore {
     fn described(&self, shape: &Shape) -> Result<Arc<Table>> {
         let mut described = self.described.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(table) = &*described
-            && Shape::decode(&table.shape)?.is_but_for_units(shape)
+            && Shape::decode(&table.shape)?.equals_ignoring_capacity(shape)
         {
             return Ok(Arc::clone(table));
         }
@@ -150,7 +150,7 @@ impl DynamoStore {
         batch.steps = Steps::Cursor;
         let (segment, of) = segment_of(&range.name).ok_or_else(not_ours)?;
         let keys = Keys::of(Layout::Raw, &range.table)?;
-        let (mut number, mut behind) = match place(after)? {
+        let (mut number, mut behind) = match parse_cursor(after)? {
             Some((number, key)) => (number, Some(keys.attributes(key)?)),
             None => (0, None),
         };
@@ -176,7 +176,7 @@ impl DynamoStore {
 
     async fn items(&self, keys: &Keys, wanted: &[&[u8]]) -> Result<Vec<Attributes>> {
         let (mut found, left) = match keys {
-            Keys::Teleport => self.reader.together(wanted).await?,
+            Keys::Teleport => self.reader.by_range(wanted).await?,
             Keys::Raw(..) => (Vec::new(), wanted.to_vec()),
         };
         found.extend(self.reader.items(keys, &left).await?);
@@ -259,7 +259,7 @@ impl Store for DynamoStore {
 
 /// Fails unless the table `name` has Teleport's layout. `found` is its description.
 pub fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result<()> {
-    if found.ancient {
+    if found.has_legacy_layout {
         return Err(Error::config(format!(
             "open table {name}: it has the layout of Teleport before 2018, which Teleport itself refuses now; to \
              convert it, start the newest Teleport version that still converts it"
@@ -287,7 +287,7 @@ fn cursor(number: u64, key: &[u8]) -> Vec<u8> {
 }
 
 /// Splits the position of a raw table's scan into the row's number and its key; `None` at the start.
-fn place(cursor: &[u8]) -> Result<Option<(u64, &[u8])>> {
+fn parse_cursor(cursor: &[u8]) -> Result<Option<(u64, &[u8])>> {
     if cursor.is_empty() {
         return Ok(None);
     }
@@ -309,10 +309,10 @@ mod tests {
     fn segment_cursors_are_ordered_and_reversible() {
         let all = [cursor(1, b"S\0\0\0\x01z"), cursor(2, b"S\0\0\0\x01a"), cursor(10, b"S\0\0\0\x01b")];
         assert!(all.is_sorted());
-        assert_eq!(place(&all[2]).unwrap(), Some((10, &b"S\0\0\0\x01b"[..])));
-        assert_eq!(place(b"").unwrap(), None);
+        assert_eq!(parse_cursor(&all[2]).unwrap(), Some((10, &b"S\0\0\0\x01b"[..])));
+        assert_eq!(parse_cursor(b"").unwrap(), None);
         for broken in [&b"1"[..], b"0000000000planted"] {
-            assert!(place(broken).is_err());
+            assert!(parse_cursor(broken).is_err());
         }
     }
 

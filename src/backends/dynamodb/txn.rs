@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, Put, TransactWriteItem};
 
 use super::body::{self, Attributes};
-use super::fault::Unfit;
+use super::fault::IndexMismatch;
 use super::item::View;
 use super::layout::{Keys, holds};
 use crate::error::{Error, Result};
@@ -20,7 +20,7 @@ pub const LARGEST: usize = 400 << 10;
 
 /// What a commit does with one item.
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
+pub enum Action {
     /// Deletes the item with this key.
     Delete(Attributes),
     /// Writes this item, in place of an older one.
@@ -29,17 +29,17 @@ pub enum What {
 
 /// A commit's changes, at most one per item.
 #[derive(Clone, Debug, Default)]
-pub struct Folded {
+pub struct Coalesced {
     /// What happens to each item, together with the item's name in messages.
-    pub items: Vec<(String, What)>,
+    pub items: Vec<(String, Action)>,
     /// How the table stores its keys. Set only if the table is emptied before these changes.
     pub clears: Option<Keys>,
 }
 
-impl Folded {
+impl Coalesced {
     /// Reduces `changes` to the last change of each item. `now` is the time of the write.
     pub fn of(changes: &Changes, layout: Layout, now: Micros) -> Result<Self> {
-        let mut folded = Self::default();
+        let mut coalesced = Self::default();
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
         let mut known: Option<(*const crate::model::Table, Keys)> = None;
         for row in changes.iter() {
@@ -49,8 +49,8 @@ impl Folded {
                 _ => &known.insert((table, Keys::of(layout, row.table)?)).1,
             };
             if row.op == Op::Clear {
-                folded.clears = Some(keys.clone());
-                folded.items.clear();
+                coalesced.clears = Some(keys.clone());
+                coalesced.items.clear();
                 index.clear();
                 continue;
             }
@@ -60,25 +60,25 @@ impl Folded {
             }
             let what = what(row, keys, layout, now)?;
             match index.get(row.key) {
-                Some(&at) => folded.items[at].1 = what,
+                Some(&at) => coalesced.items[at].1 = what,
                 None => {
-                    index.insert(row.key, folded.items.len());
-                    folded.items.push((name_of(row, layout), what));
+                    index.insert(row.key, coalesced.items.len());
+                    coalesced.items.push((name_of(row, layout), what));
                 }
             }
         }
-        if folded.clears.is_some() {
-            folded.items.retain(|(_, what)| matches!(what, What::Put(_)));
+        if coalesced.clears.is_some() {
+            coalesced.items.retain(|(_, what)| matches!(what, Action::Put(_)));
         }
-        Ok(folded)
+        Ok(coalesced)
     }
 
     /// Appends the actions that make these changes in `table`.
     pub fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
         for (_, what) in &self.items {
             out.push(match what {
-                What::Put(item) => put(table, item.clone())?,
-                What::Delete(key) => delete(table, key.clone())?,
+                Action::Put(item) => put(table, item.clone())?,
+                Action::Delete(key) => delete(table, key.clone())?,
             });
         }
         Ok(())
@@ -103,14 +103,14 @@ pub fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
     Ok(TransactWriteItem::builder().delete(delete).build())
 }
 
-/// Returns the error for an action that lacks a part.
+/// Returns the error for an action whose builder lacks a required field.
 pub fn incomplete() -> Error {
     Error::bug("write changes: an action is incomplete")
 }
 
-fn what(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<What> {
+fn what(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<Action> {
     match row.op {
-        Op::Delete | Op::Clear => keys.attributes(row.key).map(What::Delete),
+        Op::Delete | Op::Clear => keys.attributes(row.key).map(Action::Delete),
         // A DynamoDB source sends whole items, and driftless completes the rows of other backends before this.
         Op::Patch => {
             Err(Error::bug("write changes: DynamoDB accepts only whole items, but a change has only a part of one"))
@@ -118,11 +118,11 @@ fn what(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<What> 
         Op::Put => {
             let mut item = keys.attributes(row.key)?;
             if layout == Layout::Teleport && View::of(row.body)?.expired(now) {
-                return Ok(What::Delete(item));
+                return Ok(Action::Delete(item));
             }
             item.extend(body::decode(row.body)?);
             let size: usize = item.iter().map(|(name, value)| body::size(name, value)).sum();
-            if size > LARGEST { Err(too_large(&name_of(row, layout), size)) } else { Ok(What::Put(item)) }
+            if size > LARGEST { Err(too_large(&name_of(row, layout), size)) } else { Ok(Action::Put(item)) }
         }
     }
 }
@@ -138,9 +138,11 @@ pub fn too_large(name: &str, size: usize) -> Error {
 
 /// Returns the error for an item that an index of the destination's table refuses. The source can have such an item if
 /// the index was added after it: the service then leaves the item out of the index.
-pub fn unfit(name: &str, wanted: Option<&Unfit>) -> Error {
+pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
-        Some(Unfit { index, attribute, .. }) => format!("index {index} does not accept its value of `{attribute}`"),
+        Some(IndexMismatch { index, attribute, .. }) => {
+            format!("index {index} does not accept its value of `{attribute}`")
+        }
         None => "an index does not accept the item".to_owned(),
     };
     Error::rejected(format!(
@@ -151,7 +153,7 @@ pub fn unfit(name: &str, wanted: Option<&Unfit>) -> Error {
 
 /// Finds the action whose item an index refuses, for an error that does not name the item. `wanted` is what the index
 /// requires.
-pub fn refused(actions: &[TransactWriteItem], table: &str, wanted: &Unfit) -> Option<usize> {
+pub fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
     let is_refused = |value: &AttributeValue| {
         let (kind, empty) = match value {
             AttributeValue::S(text) => ("S", text.is_empty()),
@@ -199,18 +201,18 @@ mod tests {
         changes
     }
 
-    fn folded(rows: &[(Op, &str, Vec<u8>)]) -> Result<Vec<String>> {
+    fn coalesced(rows: &[(Op, &str, Vec<u8>)]) -> Result<Vec<String>> {
         let rows: Vec<_> = rows.iter().map(|(op, key, body)| (*op, key.as_bytes(), body.clone())).collect();
-        let folded = Folded::of(&changes(&Arc::default(), &rows), Layout::Teleport, NOW)?;
+        let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Teleport, NOW)?;
         let path = |item: &Attributes| item["FullPath"].as_s().unwrap().clone();
-        let say = |(_, what): &(String, What)| match what {
-            What::Delete(key) => format!("{} goes", path(key)),
-            What::Put(item) => {
+        let say = |(_, what): &(String, Action)| match what {
+            Action::Delete(key) => format!("{} goes", path(key)),
+            Action::Put(item) => {
                 let value = item["Value"].as_b().unwrap().as_ref().to_vec();
                 format!("{} is {}", path(item), String::from_utf8(value).unwrap())
             }
         };
-        Ok(folded.items.iter().map(say).collect())
+        Ok(coalesced.items.iter().map(say).collect())
     }
 
     #[test]
@@ -222,8 +224,8 @@ mod tests {
             (Op::Put, "/b", row(Some(NOW + 1), b"2")),
             (Op::Put, "/past", row(Some(NOW), b"x")),
         ];
-        assert_eq!(folded(&all).unwrap(), ["teleport/a goes", "teleport/b is 2", "teleport/past goes"]);
-        assert!(folded(&[(Op::Patch, "/a", vec![])]).is_err());
+        assert_eq!(coalesced(&all).unwrap(), ["teleport/a goes", "teleport/b is 2", "teleport/past goes"]);
+        assert!(coalesced(&[(Op::Patch, "/a", vec![])]).is_err());
     }
 
     #[test]
@@ -234,14 +236,14 @@ mod tests {
             (Op::Put, "/a", row(None, b"2")),
             (Op::Delete, "/b", vec![]),
         ];
-        assert_eq!(folded(&all).unwrap(), ["teleport/a is 2"]);
+        assert_eq!(coalesced(&all).unwrap(), ["teleport/a is 2"]);
     }
 
     #[test]
     fn too_large_item_is_refused_without_showing_its_secret() {
         let most = LARGEST - 200;
-        assert!(folded(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; most]))]).is_ok());
-        let said = folded(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; LARGEST]))]).unwrap_err();
+        assert!(coalesced(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; most]))]).is_ok());
+        let said = coalesced(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; LARGEST]))]).unwrap_err();
         assert_eq!(said.fault(), crate::error::Fault::Rejected);
         let said = said.to_string();
         assert!(said.contains("/tokens/… #") && said.contains("401 KiB") && !said.contains("planted"), "{said}");
@@ -253,12 +255,15 @@ mod tests {
         let (text, number) = (AttributeValue::S("x".into()), AttributeValue::N("1".into()));
         let elsewhere = put("ours", Attributes::from([("g".to_owned(), number.clone())])).unwrap();
         let all = [elsewhere, item(text), item(number), item(AttributeValue::S(String::new()))];
-        let wanted =
-            |kind: Option<&str>| Unfit { index: "by-g".into(), attribute: "g".into(), kind: kind.map(str::to_owned) };
+        let wanted = |kind: Option<&str>| IndexMismatch {
+            index: "by-g".into(),
+            attribute: "g".into(),
+            kind: kind.map(str::to_owned),
+        };
         assert_eq!(refused(&all, "t", &wanted(Some("S"))), Some(2));
         assert_eq!(refused(&all, "t", &wanted(None)), Some(3));
         assert_eq!(refused(&all[..2], "t", &wanted(None)), None);
-        let said = unfit("item #1", Some(&wanted(None)));
+        let said = index_mismatch("item #1", Some(&wanted(None)));
         assert_eq!(said.fault(), crate::error::Fault::Rejected);
         assert!(said.to_string().contains("item #1: index by-g does not accept its value of `g`"), "{said}");
     }
@@ -270,8 +275,8 @@ mod tests {
         let table = Arc::new(Table { name: String::new(), shape: shape.encode().unwrap() });
         let key = keys.key(&Keys::Teleport.attributes(b"/k").unwrap()).unwrap().unwrap();
         let changes = changes(&table, &[(Op::Put, &key, row(Some(1), b"v"))]);
-        let folded = Folded::of(&changes, Layout::Raw, NOW).unwrap();
-        let (_, What::Put(item)) = &folded.items[0] else { panic!("{folded:?}") };
+        let coalesced = Coalesced::of(&changes, Layout::Raw, NOW).unwrap();
+        let (_, Action::Put(item)) = &coalesced.items[0] else { panic!("{coalesced:?}") };
         let mut names: Vec<_> = item.keys().collect();
         names.sort();
         assert_eq!(names, ["Expires", "FullPath", "HashKey", "Timestamp", "Value"]);

@@ -15,8 +15,8 @@ pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
     Ok(Some(item.iter().map(|(name, value)| body::size(name, value)).sum()))
 }
 
-/// Whether a row of any backend surely fits into an item. Its body may take half of the allowed size, and DynamoDB adds
-/// far less than the other half.
+/// Whether a row of any backend fits into an item, without measuring it. A body of up to half the size limit always
+/// fits, because the conversion adds far less than that.
 pub fn surely_fits(key: &[u8], body: &[u8]) -> bool {
     body.len() <= LARGEST / 2 && layout::holds(key)
 }

@@ -1,11 +1,11 @@
 //! Sends the commits of one lane. [`crate::backends::conditional`] decides which commit is next.
 //!
-//! DynamoDB applies a commit only if no later claim has replaced this writer's, also during the first copy. Otherwise a
-//! suspended process could wake up later and overwrite newer data. All commits of a lane write the same record, so only
-//! one is under way at a time. Different lanes share no record.
+//! DynamoDB applies a commit only if the lane still has this writer's epoch. That holds during the first copy, too.
+//! Otherwise a suspended process could wake up later and overwrite newer data. All commits of a lane write the same
+//! record, so only one is under way at a time. Different lanes share no record.
 //!
-//! If the service does not answer, throttles, or is busy with the same items, the writer sends the transaction again.
-//! The token stays the same, so the service applies the transaction only once.
+//! If the service does not answer, throttles, or reports a conflict, the writer sends the transaction again. The
+//! idempotency token stays the same, so the service applies the transaction only once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{CancellationReason, ConditionCheck, TransactWriteItem};
 
 use super::change::Change;
-use super::connect::{Access, passes};
-use super::fault::{Cause, Unfit, cause, of_cause, of_code};
+use super::connect::{Access, is_transient};
+use super::fault::{Cause, IndexMismatch, cause, of_cause, of_code};
 use super::layout::Keys;
-use super::ledger::{self, Places, n};
+use super::ledger::{self, PositionWrites, n};
 use super::sink::ACTIONS;
-use super::txn::{self, Folded, incomplete};
+use super::txn::{self, Coalesced, incomplete};
 use crate::backends::conditional::{Answer, Lane};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
@@ -58,14 +58,14 @@ pub struct Positions {
     /// Partitions whose positions are in the lane's own item.
     ahead: BTreeSet<PartitionId>,
     /// The positions that the commit writes.
-    places: Places,
+    writes: PositionWrites,
 }
 
 impl Positions {
     /// Returns the positions in the record of a lane that was just claimed.
     pub fn of(record: &LaneRecord, lane: &ledger::Lane) -> Self {
         let (checkpoint, ahead) = (record.checkpoint.clone(), lane.ahead.keys().cloned().collect());
-        Self { checkpoint, ahead, places: Places::default() }
+        Self { checkpoint, ahead, writes: PositionWrites::default() }
     }
 }
 
@@ -78,15 +78,15 @@ impl Lane for DynamoLane {
         checkpoint.merge(&commit.upto);
         ahead.extend(commit.forget.iter().chain(commit.upto.iter().map(|(partition, _)| partition)).cloned());
         let room = ACTIONS.saturating_sub(1 + commit.changes.len());
-        let places = ledger::places(&checkpoint, &mut ahead, room);
-        Positions { checkpoint, ahead, places }
+        let writes = ledger::writes(&checkpoint, &mut ahead, room);
+        Positions { checkpoint, ahead, writes }
     }
 
-    async fn send(&self, commit: &Commit, Positions { places, .. }: &Positions) -> Result<Answer> {
+    async fn send(&self, commit: &Commit, Positions { writes, .. }: &Positions) -> Result<Answer> {
         let layout = self.access.options().layout;
-        let folded = Folded::of(&commit.changes, layout, wall()?)?;
+        let coalesced = Coalesced::of(&commit.changes, layout, wall_clock()?)?;
         let before = commit.number.checked_sub(1).ok_or_else(|| Error::bug("commits are counted from 1"))?;
-        if let Some(keys) = &folded.clears {
+        if let Some(keys) = &coalesced.clears {
             let answer = self.clear(keys, before).await?;
             if answer != Answer::Applied {
                 return Ok(answer);
@@ -95,18 +95,18 @@ impl Lane for DynamoLane {
         let ours = &self.access.options().checkpoints;
         let mut lane = Change::of(ledger::key(&self.stream, &self.lane));
         lane.set("Number", n(commit.number));
-        lane.set("Ahead", ledger::ahead(&places.ahead));
-        lane.same("Number", n(before));
-        lane.same("Epoch", n(self.epoch));
+        lane.set("Ahead", ledger::ahead(&writes.ahead));
+        lane.require("Number", n(before));
+        lane.require("Epoch", n(self.epoch));
         let mut actions = vec![lane.action(ours)?];
-        for (slot, inside) in &places.slots {
+        for (slot, inside) in &writes.slots {
             let record = ledger::at(&self.division, self.number, *slot);
             actions.push(txn::put(ours, ledger::positions(&self.stream, &record, inside))?);
         }
         let head = actions.len();
-        folded.actions(self.access.table(), &mut actions)?;
+        coalesced.actions(self.access.table(), &mut actions)?;
         let name = |index: usize| {
-            let item = index.checked_sub(head).and_then(|index| folded.items.get(index));
+            let item = index.checked_sub(head).and_then(|index| coalesced.items.get(index));
             item.map_or("a checkpoint record", |(name, _)| name.as_str()).to_owned()
         };
         self.transact(actions, &name).await
@@ -115,13 +115,13 @@ impl Lane for DynamoLane {
     async fn look(&self) -> Result<Answer> {
         let answer = self
             .access
-            .ask("read the record of a lane", |client| {
-                let question = client
+            .send("read the record of a lane", |client| {
+                let request = client
                     .get_item()
                     .table_name(&self.access.options().checkpoints)
                     .set_key(Some(ledger::key(&self.stream, &self.lane)))
                     .consistent_read(true);
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
         answer.item.map_or(Ok(Answer::Gone), |item| self.read(&item))
@@ -185,15 +185,15 @@ impl DynamoLane {
         loop {
             let answer = self
                 .access
-                .ask("find the items to delete", |client| {
-                    let mut question = client.scan().table_name(self.access.table()).consistent_read(true).limit(limit);
+                .send("find the items to delete", |client| {
+                    let mut request = client.scan().table_name(self.access.table()).consistent_read(true).limit(limit);
                     for (index, name) in names.iter().enumerate() {
-                        question = question.expression_attribute_names(format!("#k{index}"), name);
+                        request = request.expression_attribute_names(format!("#k{index}"), name);
                     }
                     let names: Vec<_> = (0..names.len()).map(|index| format!("#k{index}")).collect();
-                    let question =
-                        question.projection_expression(names.join(", ")).set_exclusive_start_key(start.clone());
-                    async move { question.send().await }
+                    let request =
+                        request.projection_expression(names.join(", ")).set_exclusive_start_key(start.clone());
+                    async move { request.send().await }
                 })
                 .await?;
             let mut found = answer.items.unwrap_or_default();
@@ -217,10 +217,10 @@ impl DynamoLane {
         let token = uuid::Uuid::new_v4().to_string();
         let mut backoff = Backoff::new(FIRST, LONGEST);
         for left in (0..TRIES).rev() {
-            self.access.writes().turn().await;
+            self.access.writes().wait().await;
             let request = client.transact_write_items().client_request_token(&token);
             let Err(error) = request.set_transact_items(Some(actions.clone())).send().await else {
-                self.access.writes().took(0.0);
+                self.access.writes().consumed(0.0);
                 return Ok(Answer::Applied);
             };
             let found = match error.as_service_error() {
@@ -232,16 +232,19 @@ impl DynamoLane {
                 }
                 _ => cause(&error),
             };
-            if found == Cause::Unfit {
+            if found == Cause::IndexMismatch {
                 // The service refuses the whole request, and does not name the item.
-                let wanted = error.as_service_error().and_then(|error| Unfit::read(error.message()?));
+                let wanted = error.as_service_error().and_then(|error| IndexMismatch::read(error.message()?));
                 let at = wanted.as_ref().and_then(|wanted| txn::refused(&actions, self.access.table(), wanted));
-                return Err(txn::unfit(&at.map_or_else(|| "an item of this commit".to_owned(), name), wanted.as_ref()));
+                return Err(txn::index_mismatch(
+                    &at.map_or_else(|| "an item of this commit".to_owned(), name),
+                    wanted.as_ref(),
+                ));
             }
             if found == Cause::Throttled {
-                self.access.writes().refused();
+                self.access.writes().throttled();
             }
-            if !passes(found) && found != Cause::Canceled {
+            if !is_transient(found) && found != Cause::Canceled {
                 return Err(self.access.fault(ATTEMPT, &error));
             }
             if left == 0 {
@@ -273,11 +276,11 @@ impl DynamoLane {
                     let told = of_cause(ATTEMPT, cause);
                     return Err(told.during(format!("write {}", name(index))));
                 }
-                Cause::Unfit => {
-                    let wanted = reason.message().and_then(Unfit::read);
-                    return Err(txn::unfit(&name(index), wanted.as_ref()));
+                Cause::IndexMismatch => {
+                    let wanted = reason.message().and_then(IndexMismatch::read);
+                    return Err(txn::index_mismatch(&name(index), wanted.as_ref()));
                 }
-                cause if passes(cause) => later = cause,
+                cause if is_transient(cause) => later = cause,
                 cause => return Err(of_cause(ATTEMPT, cause).during(format!("write {}", name(index)))),
             }
         }
@@ -291,7 +294,7 @@ enum Judged {
     Later(Cause),
 }
 
-fn wall() -> Result<Micros> {
+fn wall_clock() -> Result<Micros> {
     let since = std::time::SystemTime::UNIX_EPOCH.elapsed();
     let micros = since.ok().and_then(|since| Micros::try_from(since.as_micros()).ok());
     micros.ok_or_else(|| Error::config("read this machine's clock: it shows a time before 1970; correct it"))

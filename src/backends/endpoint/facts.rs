@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use crate::model::{Finding, Level};
 
-/// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that are set by
-/// NTP differ by less than one second, and Teleport's shortest leases last for half a minute.
-pub const CLOCKS_APART: i64 = 10;
+/// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that NTP sets
+/// differ by less than one second, and Teleport's shortest leases last for half a minute.
+pub const MAX_CLOCK_SKEW: i64 = 10;
 
 /// How many objects of one type a warning names.
-const NAMED: usize = 3;
+const MAX_NAMED: usize = 3;
 
-/// The advice if the destination lacks objects that a copy of rows does not bring.
-const LOAD: &str = "driftless does not copy these; to have them, load the schema before the first copy: \
+/// What to do if the destination lacks database objects, such as views, which driftless does not copy.
+const LOAD_SCHEMA: &str = "driftless does not copy these; to have them, load the schema before the first copy: \
                     `pg_dump --schema-only --no-owner SOURCE | psql DESTINATION`";
 
 /// Facts about one side of a copy.
@@ -42,7 +42,7 @@ pub fn concerns(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
 }
 
 fn clock(place: &Facts) -> Option<Finding> {
-    let ahead = place.clock_ahead.filter(|ahead| ahead.abs() > CLOCKS_APART)?;
+    let ahead = place.clock_ahead.filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
     let way = if ahead > 0 { "ahead of" } else { "behind" };
     let what = format!(
         "the server's clock is {} s {way} this machine's clock, by which driftless decides what has expired",
@@ -82,13 +82,13 @@ fn lacking(source: &Facts, sink: &Facts) -> Option<Finding> {
         sorts.entry(&object.0).or_default().push(&object.1);
     }
     let told = sorts.iter().map(|(sort, names)| {
-        let more = if names.len() > NAMED { ", …" } else { "" };
-        let (some, many) = (names[..names.len().min(NAMED)].join(", "), if names.len() == 1 { "" } else { "s" });
+        let more = if names.len() > MAX_NAMED { ", …" } else { "" };
+        let (some, many) = (names[..names.len().min(MAX_NAMED)].join(", "), if names.len() == 1 { "" } else { "s" });
         format!("{} {sort}{many} ({some}{more})", names.len())
     });
     let told: Vec<String> = told.collect();
     let what = || format!("the destination lacks objects that the source has: {}", told.join(", "));
-    (!told.is_empty()).then(|| Finding::new(Level::Warning, what(), LOAD))
+    (!told.is_empty()).then(|| Finding::new(Level::Warning, what(), LOAD_SCHEMA))
 }
 
 /// Warns if items expire on one side only.

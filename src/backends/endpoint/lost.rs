@@ -1,11 +1,11 @@
-//! Stands in for a source that the operator has given up. Every request fails at once.
+//! Replaces a source that the operator has declared lost. Every request fails at once.
 //!
-//! A lost region often accepts connections and says nothing. A pipeline that starts would then wait for four timeouts,
+//! A lost region often accepts connections but never answers. A pipeline that starts would then wait for four timeouts,
 //! about two minutes, before it reads its journal.
 
 use std::sync::Arc;
 
-use super::{Endpoint, Special};
+use super::{Endpoint, Extension};
 use crate::error::Error;
 use crate::model::{Batch, Checkpoint, Finding, Position, Table};
 use crate::pool::Pool;
@@ -16,11 +16,11 @@ struct Lost;
 
 impl Endpoint {
     /// Makes every request to this source fail at once with a transient error.
-    pub fn give_up(&mut self) {
+    pub fn mark_lost(&mut self) {
         self.source = Some(Arc::new(Lost));
         self.store = Some(Arc::new(Lost));
         self.followed = Some(Arc::new(Lost));
-        self.special = Arc::new(Lost);
+        self.extension = Arc::new(Lost);
     }
 }
 
@@ -28,7 +28,7 @@ impl Endpoint {
 macro_rules! fail {
     ($($method:ident($($argument:ty),*) -> $result:ty;)+) => {
         $(fn $method<'a>(&'a self, $(_: $argument),*) -> Fut<'a, $result> {
-            Box::pin(async { Err(Error::transient("ask the source: it is lost")) })
+            Box::pin(async { Err(Error::transient("contact the source: it was declared lost")) })
         })+
     };
 }
@@ -57,7 +57,7 @@ impl Store for Lost {
     }
 }
 
-impl Special for Lost {
+impl Extension for Lost {
     fail! {
         identity() -> Option<String>;
         findings() -> Vec<Finding>;

@@ -4,7 +4,7 @@
 //! that it can find without a connection before it connects to any store.
 
 pub mod facts;
-mod gone;
+mod from_journal;
 mod lost;
 mod settings;
 mod sliced;
@@ -16,14 +16,14 @@ use std::time::Duration;
 use serde_json::Value;
 
 use self::facts::Facts;
-pub use self::gone::past;
+pub use self::from_journal::past;
 pub use self::settings::{Manage, Settings, Side, SourceTraits, Wanted, settings_of};
 pub use self::topic::Topic;
 use crate::convert::Largest;
 use crate::error::{Error, Result};
 use crate::model::{Backend, Finding, Layout, Promotion, StreamId, Table, Unseen};
 use crate::sink::Sink;
-use crate::source::{AskPlace, AskPromotion, Fut, Source};
+use crate::source::{AskIdentity, AskPromotion, Fut, Source};
 use crate::store::Store;
 
 /// An opened side of a pipeline.
@@ -42,12 +42,12 @@ pub struct Endpoint {
     pub followed: Option<Arc<dyn Store>>,
     /// The side's name in messages.
     pub(crate) place: String,
-    /// Requests that each backend answers in its own way.
-    pub(crate) special: Arc<dyn Special>,
+    /// The backend-specific operations.
+    pub(crate) extension: Arc<dyn Extension>,
 }
 
 /// LIMIT: how long a stopping process may clean up at its source.
-const LEAVE: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The problem if [`Endpoint::mirrors`] returns true, and what to do about it.
 pub const MIRRORED: (&str, &str) = (
@@ -58,14 +58,14 @@ pub const MIRRORED: (&str, &str) = (
 /// The full name of a table, and the full names of its replicas. The backend itself copies every write to all of them.
 pub(crate) type Replicas = (String, Vec<String>);
 
-/// Whether two tables are replicas of each other. It is enough if one of them lists the other, because a new replica
+/// Whether two tables are replicas of each other. It is enough if either table lists the other, because a new replica
 /// takes a while to appear in all lists.
-fn are_alike((one, its_others): &Replicas, (other, others): &Replicas) -> bool {
+fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> bool {
     its_others.contains(other) || others.contains(one)
 }
 
-/// Requests about one side of a pipeline that each backend answers in its own way. [`Endpoint`] describes most of them.
-pub(crate) trait Special: Send + Sync {
+/// The backend-specific operations on one side of a pipeline. [`Endpoint`] describes most of them.
+pub(crate) trait Extension: Send + Sync {
     /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` compares
     /// it with the partitions of a journal, and refuses to write to the store that the journal came from.
     fn identity(&self) -> Fut<'_, Option<String>>;
@@ -80,8 +80,7 @@ pub(crate) trait Special: Send + Sync {
         ""
     }
 
-    /// Whether the side can answer other requests. A PostgreSQL destination cannot while its database is missing. If
-    /// `make` is set, creates that database.
+    /// Whether the side's database exists; only a PostgreSQL destination can lack it. If `make` is set, creates it.
     fn is_there(&self, _make: bool) -> Fut<'_, bool> {
         Box::pin(async { Ok(true) })
     }
@@ -112,13 +111,13 @@ pub(crate) trait Special: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
-    /// Whether [`Special::fed_from`] can answer.
-    fn knows_feeders(&self) -> bool {
+    /// Whether [`Extension::inbound_stream`] can answer.
+    fn can_find_inbound_stream(&self) -> bool {
         false
     }
 
-    /// Returns an active stream that copies into this side, see [`Endpoint::fed_from`].
-    fn fed_from<'a>(&'a self, _place: &'a str) -> Fut<'a, Option<String>> {
+    /// Returns an active stream that copies into this side, see [`Endpoint::inbound_stream`].
+    fn inbound_stream<'a>(&'a self, _place: &'a str) -> Fut<'a, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
@@ -129,7 +128,7 @@ pub(crate) trait Special: Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Returns facts that matter only in comparison with the other side of a copy of `tables`.
+    /// Returns the facts to compare with the other side, such as clock, encoding and the views on `tables`.
     fn facts<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
         Box::pin(async { Ok(Facts::default()) })
     }
@@ -155,7 +154,7 @@ pub(crate) trait Special: Send + Sync {
         None
     }
 
-    /// Whether the backend keeps something for a stream at the source, see [`Endpoint::drop_slot`].
+    /// Whether the backend can keep a replication slot for a stream, see [`Endpoint::drop_slot`].
     fn has_slot(&self) -> bool {
         false
     }
@@ -180,7 +179,7 @@ impl Endpoint {
     /// # Errors
     /// If the store cannot be reached.
     pub fn identity(&self) -> Fut<'_, Option<String>> {
-        self.special.identity()
+        self.extension.identity()
     }
 
     /// Returns a function that reads the record of the last `promote` to this destination. The function returns `None`
@@ -198,25 +197,25 @@ impl Endpoint {
 
     /// Returns the stream whose record [`Endpoint::ask_promotion`] reads.
     pub fn promotion_stream(&self) -> StreamId {
-        Promotion::stream(self.special.part())
+        Promotion::stream(self.extension.part())
     }
 
     /// Returns a function that reads [`Endpoint::identity`] each time it is called, also after this endpoint is
     /// dropped.
-    pub fn ask_identity(&self) -> AskPlace {
-        let special = Arc::clone(&self.special);
+    pub fn ask_identity(&self) -> AskIdentity {
+        let extension = Arc::clone(&self.extension);
         Box::new(move || -> Fut<'static, Option<String>> {
-            let special = Arc::clone(&special);
-            Box::pin(async move { special.identity().await })
+            let extension = Arc::clone(&extension);
+            Box::pin(async move { extension.identity().await })
         })
     }
 
-    /// Whether the destination can answer other requests. PostgreSQL cannot while the database is missing.
+    /// Whether the destination's database exists. Only PostgreSQL can lack it, and then answers no other request.
     ///
     /// # Errors
     /// If the server cannot be reached.
     pub fn is_there(&self) -> Fut<'_, bool> {
-        self.special.is_there(false)
+        self.extension.is_there(false)
     }
 
     /// Creates the destination's database, if the backend needs one before it can answer other requests.
@@ -224,18 +223,17 @@ impl Endpoint {
     /// # Errors
     /// Config if it cannot be created. The message says what the operator must do.
     pub async fn make(&self) -> Result<()> {
-        self.special.is_there(true).await.map(drop)
+        self.extension.is_there(true).await.map(drop)
     }
 
-    /// Returns the size of the largest item that the side takes, as far as it is known. A limit that all stores of the
-    /// backend share is not included.
+    /// Returns this store's own limit on the size of an item, if known. Does not include the backend's fixed limit.
     pub fn largest(&self) -> Largest {
-        self.special.largest()
+        self.extension.largest()
     }
 
     /// Returns the destination's size limit in words; `None` if items of other backends cannot exceed it.
     pub fn limit(&self) -> Option<&'static str> {
-        self.special.limit()
+        self.extension.limit()
     }
 
     /// Returns the write units that the destination charges for an item; `None` if it charges none. `body` is in the
@@ -244,7 +242,7 @@ impl Endpoint {
     /// # Errors
     /// Corrupt if `body` cannot be read.
     pub fn write_units(&self, key: &[u8], body: &[u8]) -> Result<Option<u64>> {
-        self.special.write_units(key, body)
+        self.extension.write_units(key, body)
     }
 
     /// Asks the server for the limit that [`Endpoint::largest`] returns, if only the server knows it. Each claim of a
@@ -253,7 +251,7 @@ impl Endpoint {
     /// # Errors
     /// If the server cannot be reached.
     pub fn measure(&self) -> Fut<'_, ()> {
-        self.special.measure()
+        self.extension.measure()
     }
 
     /// Whether this side and `other` are replicas of each other, so that the backend itself copies every write from one
@@ -262,30 +260,30 @@ impl Endpoint {
     /// # Errors
     /// If one of the two cannot be reached.
     pub async fn mirrors(&self, other: &Self) -> Result<bool> {
-        let Some(replicas) = self.special.replicas().await? else { return Ok(false) };
-        Ok(other.special.replicas().await?.is_some_and(|others| are_alike(&replicas, &others)))
+        let Some(replicas) = self.extension.replicas().await? else { return Ok(false) };
+        Ok(other.extension.replicas().await?.is_some_and(|others| are_replicas(&replicas, &others)))
     }
 
-    /// Whether [`Endpoint::fed_from`] can answer for this backend.
-    pub fn knows_feeders(&self) -> bool {
-        self.special.knows_feeders()
+    /// Whether [`Endpoint::inbound_stream`] can answer for this backend.
+    pub fn can_find_inbound_stream(&self) -> bool {
+        self.extension.can_find_inbound_stream()
     }
 
-    /// Returns an active stream that copies into this side from the store `place`, as far as the backend can tell.
-    /// `place` is the [`Endpoint::identity`] of that store.
+    /// Returns an active stream that copies into this side, if the backend knows of one. Considers only streams whose
+    /// source has the [`Endpoint::identity`] `place`.
     ///
     /// # Errors
     /// If the server cannot be reached.
-    pub fn fed_from<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
-        self.special.fed_from(place)
+    pub fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+        self.extension.inbound_stream(place)
     }
 
-    /// Checks this side, and returns every problem and everything worth knowing. Changes nothing.
+    /// Checks this side, and returns its errors, warnings and notes. Changes nothing.
     ///
     /// # Errors
     /// Problems of the store are findings, not errors.
     pub fn findings(&self) -> Fut<'_, Vec<Finding>> {
-        self.special.findings()
+        self.extension.findings()
     }
 
     /// Returns data that the configuration seems to include, but that driftless does not copy or cannot compare row by
@@ -294,34 +292,34 @@ impl Endpoint {
     /// # Errors
     /// If the server cannot be reached.
     pub fn unseen(&self, count: bool) -> Fut<'_, Vec<Unseen>> {
-        self.special.unseen(count)
+        self.extension.unseen(count)
     }
 
-    /// Returns facts that matter only in comparison with the other side of a copy of `tables`.
+    /// Returns the facts to compare with the other side, such as clock, encoding and the views on `tables`.
     ///
     /// # Errors
     /// If the server cannot be reached.
     pub fn facts<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
-        self.special.facts(tables)
+        self.extension.facts(tables)
     }
 
-    /// Prepares the source for the time after this process stops, so that nothing that driftless created there does
-    /// harm. For example, PostgreSQL refuses updates of a published table that has lost its key. Gives up if the source
-    /// does not answer within two seconds.
+    /// Cleans up before the process stops, so that objects that driftless created at the source do no harm. For
+    /// example, PostgreSQL refuses updates of a published table that has lost its key. Gives up if the source does not
+    /// answer within two seconds.
     pub async fn leave(&self) {
-        if let Ok(Err(error)) = tokio::time::timeout(LEAVE, self.special.leave()).await {
+        if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.extension.leave()).await {
             tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");
         }
     }
 
     /// Returns the smallest access policy that lets driftless work on this side; `None` if the backend has no policies.
     pub fn policy(&self) -> Option<Value> {
-        self.special.policy()
+        self.extension.policy()
     }
 
     /// Returns the access policy that auth servers need to use this store; `None` if the backend has no policies.
     pub fn server_policy(&self) -> Option<Value> {
-        self.special.server_policy()
+        self.extension.server_policy()
     }
 
     /// Limits the destination's store to `tables`, as the source had them in the past. The store then no longer asks
@@ -330,7 +328,7 @@ impl Endpoint {
     /// # Errors
     /// Corrupt if the description of a table cannot be read.
     pub fn only(&mut self, tables: &[Arc<Table>]) -> Result<()> {
-        if let Some(store) = self.special.store_of(tables)? {
+        if let Some(store) = self.extension.store_of(tables)? {
             (self.store, self.followed) = (Some(Arc::clone(&store)), Some(store));
         }
         Ok(())
@@ -338,16 +336,16 @@ impl Endpoint {
 
     /// Whether the backend can keep a slot for a stream, which [`Endpoint::drop_slot`] removes.
     pub fn has_slot(&self) -> bool {
-        self.special.has_slot()
+        self.extension.has_slot()
     }
 
     /// Removes what driftless created at the source for this stream. Returns one sentence for each thing removed. If
-    /// driftless may not remove the slot, one finding is an error with the statement that removes it.
+    /// driftless may not remove the slot, returns an error finding with the SQL statement to run.
     ///
     /// # Errors
     /// Config for a backend that keeps nothing for a stream. Transient while the slot is in use.
     pub fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
-        self.special.drop_slot()
+        self.extension.drop_slot()
     }
 }
 
@@ -367,7 +365,7 @@ mod tests {
             (place("here", &["there"]), place("elsewhere", &[]), false),
             (place("here", &[]), place("there", &[]), false),
         ] {
-            assert_eq!(are_alike(&source, &sink), alike, "{source:?} {sink:?}");
+            assert_eq!(are_replicas(&source, &sink), alike, "{source:?} {sink:?}");
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Manage {
 /// What a backend must know about a pipeline to open one of its sides.
 #[derive(Clone, Debug)]
 pub struct Wanted<'a> {
-    /// The name under which the side is opened: the pipeline's own, or that of the pipeline whose reader it shares.
+    /// The pipeline's name. If several pipelines share the source, the source is opened under their leader's name.
     pub name: &'a str,
     /// The settings of the source.
     pub source: &'a dyn Settings,
@@ -110,17 +110,17 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         false
     }
 
-    /// Returns the settings of each slice, if a pipeline from this source needs a stream for each.
+    /// Returns the settings of each slice (partition) of a topic. Each slice needs a stream of its own.
     fn slices(&self) -> Vec<Arc<dyn Settings>> {
         Vec::new()
     }
 
-    /// Returns the slice of a source that [`Settings::slices`] has returned.
+    /// Returns the slice that these settings select, if they came from [`Settings::slices`].
     fn slice(&self) -> Option<Slice> {
         None
     }
 
-    /// Returns the reader of the source's raw rows as columns; `None` if the backend has no raw layout.
+    /// Returns the decoder that splits the source's raw rows into columns; `None` if the backend has no raw layout.
     fn columns(&self) -> Option<Arc<dyn Columns>> {
         None
     }
@@ -145,7 +145,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     ///
     /// Unless a backend overrides this, the default is one lane. If the source orders all changes and the destination
     /// has transactions, the destination then shows only states that the source had. One lane is fast enough for most
-    /// backends: they take thousands of changes at a time, or several commits at once.
+    /// backends: they accept thousands of changes at a time, or several commits at once.
     fn lanes(&self, _source: &dyn Settings) -> u16 {
         1
     }

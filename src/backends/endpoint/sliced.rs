@@ -1,9 +1,9 @@
-//! Shows a stream only its own slice of a destination. The other keys belong to its siblings, so the stream must
-//! neither take them for data of a stranger nor remove them.
+//! Limits a stream's view of a destination to its own slice of the keys. The streams of the other slices write the
+//! other keys, so this stream must neither treat them as foreign data nor remove them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Endpoint, Special};
+use super::{Endpoint, Extension};
 use crate::error::Result;
 use crate::model::{Batch, Edit, Layout, Position, Slice, Table};
 use crate::source::Fut;
@@ -15,8 +15,8 @@ impl Endpoint {
     pub fn slice(&mut self, slice: Slice, source: Option<Arc<dyn Store>>) {
         let source = source.filter(|_| self.layout == Layout::Raw);
         self.store = self.store.take().map(|store| {
-            let (special, inner) = (Arc::clone(&self.special), Mutex::new((None, store)));
-            Arc::new(Sliced { slice, source, special, inner }) as Arc<dyn Store>
+            let (extension, inner) = (Arc::clone(&self.extension), Mutex::new((None, store)));
+            Arc::new(Sliced { slice, source, extension, inner }) as Arc<dyn Store>
         });
         self.followed = self.store.clone();
     }
@@ -28,7 +28,7 @@ type Inner = (Option<Vec<Arc<Table>>>, Arc<dyn Store>);
 struct Sliced {
     slice: Slice,
     source: Option<Arc<dyn Store>>,
-    special: Arc<dyn Special>,
+    extension: Arc<dyn Extension>,
     inner: Mutex<Inner>,
 }
 
@@ -43,7 +43,7 @@ impl Sliced {
             let tables = source.tables().await?;
             let mut inner = self.inner();
             if inner.0.as_ref() != Some(&tables)
-                && let Some(store) = self.special.store_of(&tables)?
+                && let Some(store) = self.extension.store_of(&tables)?
             {
                 *inner = (Some(tables), store);
             }

@@ -15,28 +15,27 @@ use crate::store::Store;
 impl Endpoint {
     /// Returns the side as a topic, if it is one.
     pub fn topic(&self) -> Option<Arc<dyn Topic>> {
-        Arc::clone(&self.special).topic()
+        Arc::clone(&self.extension).topic()
     }
 }
 
 /// Requests to a side that is a topic.
 pub trait Topic: Send + Sync {
-    /// Capture: tells the appliers the capture's lag, and the time up to which the topic is complete. The next commit
-    /// carries both.
+    /// For a capture: publishes its lag, and the time up to which the topic is complete, with the next commit.
     fn publish(&self, lag: Duration, complete: Micros);
 
-    /// Applier: returns how far the topic is behind the original source at the time `now`. Answers from memory.
+    /// For an applier: returns how far the topic is behind the original source at the time `now`. Answers from memory.
     fn delay(&self, now: Micros) -> Duration;
 
-    /// Applier: returns a store with the heartbeats of the source's auth servers, from all slices.
+    /// For an applier: returns a store with the heartbeats of the source's auth servers, from all slices.
     fn heartbeats(&self) -> Arc<dyn Store>;
 
-    /// Applier: joins the group, unless a sibling has done so. Returns the assignment of this side's slice.
+    /// For an applier: joins the consumer group, once for all slices. Returns the assignment of this side's slice.
     ///
     /// # Errors
     /// Config, if the client refuses the settings.
     fn join(&self) -> Result<watch::Receiver<Assignment>>;
 
-    /// Applier: leaves the group with all slices, so that the other processes take over at once.
+    /// For an applier: leaves the consumer group with all slices, so that other processes take over at once.
     fn leave(&self) -> BoxFuture<'_, ()>;
 }

@@ -23,7 +23,7 @@ use crate::model::{Item, Micros};
 const VERSION: u8 = 1;
 /// How many bytes of an encoded body come before the value.
 const HEAD: usize = 21;
-/// The value of [`Micros`] that means never.
+/// The encoded expiry time of a row that never expires.
 const NEVER: Micros = Micros::MAX;
 
 /// Two expiry times count as equal if they differ by at most this many nanoseconds. A time read from etcd may be three
@@ -99,16 +99,16 @@ pub fn from_item(item: &Item, out: &mut Vec<u8>) {
     Body { expires: item.expires.map(micros), revision: 0, granted: 0, value: &item.value }.encode(out);
 }
 
-/// Returns whether a source row and a destination row have the same value, and the same expiry time as far as etcd can
-/// tell it.
+/// Returns whether a source row and a destination row have the same value, and the same expiry time within etcd's
+/// precision.
 pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
     let (source, sink) = (Body::decode(source)?, Body::decode(sink)?);
     let nanos = |at: Option<Micros>| at.map(|at| i128::from(at) * 1_000);
     Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewed(source.granted)))
 }
 
-/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. The destination's time may be earlier
-/// by `behind` nanoseconds more. `None` means never, and equals only `None`.
+/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. `behind` is an extra tolerance for a
+/// destination time that is too early. `None` means never, and equals only `None`.
 pub fn near(source: Option<i128>, sink: Option<i128>, behind: i128) -> bool {
     match (source, sink) {
         (None, None) => true,
@@ -117,7 +117,7 @@ pub fn near(source: Option<i128>, sink: Option<i128>, behind: i128) -> bool {
     }
 }
 
-/// Returns how much earlier the expiry time at a destination may be, in nanoseconds. Each keep-alive extends the
+/// Returns how far a destination's expiry time may lag behind the source's, in nanoseconds. Each keep-alive extends the
 /// source's lease to `granted` seconds, but etcd sends no event for it. So driftless reads the lease again while at
 /// least a third of its time is left.
 pub fn renewed(granted: u32) -> i128 {

@@ -1,4 +1,4 @@
-//! Checks a cluster for problems before they matter. Only reads.
+//! Checks a cluster for problems before a pipeline uses it. Changes nothing.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use super::connect::{Cluster, Live};
 use super::fault::{Cause, cause};
 use super::layout::Keys;
 use super::ledger;
-use super::limits::{Learned, Takes};
+use super::limits::{MeasuredLimits, TxnSize};
 use super::options::{Options, Role};
 use super::read::Reader;
 use crate::error::Result;
 use crate::model::{Finding, Layout, Level};
 
-/// How many keys per second a copy reads and writes over a slow network. On one machine it is ten times as many.
-const COPIED: u64 = 4_000;
-/// The shortest time that a whole copy takes, in seconds.
-const LEAST: u64 = 10;
+/// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
+const KEYS_PER_SECOND: u64 = 4_000;
+/// The lower bound for the estimated duration of a first copy, in seconds.
+const MIN_COPY_SECONDS: u64 = 10;
 /// How long [`history`] measures the cluster's write rate.
-const LOOK: Duration = Duration::from_secs(1);
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
 /// The quota of a member's database in bytes, unless `--quota-backend-bytes` sets another.
 const QUOTA: i64 = 2 << 30;
 
@@ -113,10 +113,10 @@ async fn of_keys(cluster: &Cluster, live: &Live, found: &mut Vec<Finding>) {
     match reader.count(from, end).await {
         Ok((0, _)) if options.role == Role::Source => found.push(Finding::error(
             format!("there is no key under {:?}", options.prefix),
-            "set `prefix` to that of the program which writes the keys; for Teleport, that is `storage.prefix`",
+            "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",
         )),
         Ok((count, _)) if options.role == Role::Source && !options.journaled => {
-            let takes = LEAST.max(count / COPIED);
+            let takes = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
             match history(&reader).await {
                 Ok(Some(reaches)) if reaches < takes => found.push(Finding::warning(
                     format!(
@@ -139,7 +139,7 @@ async fn of_keys(cluster: &Cluster, live: &Live, found: &mut Vec<Finding>) {
     }
 }
 
-/// Counts the keys that only begin like the prefix. For the prefix `/app`, that is `/app-billing/x`, but not `/app/x`.
+/// Counts the keys that the prefix may match by accident. For `/app`, that includes `/app-billing/x`, but not `/app/x`.
 async fn neighbours(reader: &Reader) -> Result<u64> {
     let prefix = reader.cluster.options().prefix.as_str();
     if reader.keys.layout() != Layout::Raw || prefix.is_empty() || prefix.ends_with('/') {
@@ -169,7 +169,8 @@ async fn of_neighbours(reader: &Reader, found: &mut Vec<Finding>) {
 }
 
 /// Returns how many seconds the cluster's history reaches back, at the current write rate. `None` if nothing was ever
-/// compacted, or nothing is written. etcd does not report that, so this looks for the oldest readable revision.
+/// compacted, or nothing is written. etcd does not report its history's length, so this searches for the oldest
+/// readable revision.
 async fn history(reader: &Reader) -> Result<Option<u64>> {
     const ATTEMPT: &str = "find out how far back the history reaches";
     let (_, newest) = reader.newest().await?;
@@ -183,9 +184,9 @@ async fn history(reader: &Reader) -> Result<Option<u64>> {
             Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
         }
     }
-    tokio::time::sleep(LOOK).await;
+    tokio::time::sleep(SAMPLE_TIME).await;
     let (_, later) = reader.newest().await?;
-    let happens = u64::try_from(later - newest).unwrap_or_default() / LOOK.as_secs();
+    let happens = u64::try_from(later - newest).unwrap_or_default() / SAMPLE_TIME.as_secs();
     let reaches = u64::try_from(newest - kept).unwrap_or_default().checked_div(happens);
     Ok(reaches.filter(|_| gone > 0))
 }
@@ -194,14 +195,14 @@ async fn history(reader: &Reader) -> Result<Option<u64>> {
 async fn of_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
     for (what, key) in [("the keys under `prefix`", data), ("driftless' own records", ledger::streams())] {
         if let Err(error) = may_write(cluster, key).await {
-            let mend = "give the user's role readwrite on `prefix` and `/driftless/`, and check the cluster's quota";
-            return found.push(Finding::error(error.during(format!("write {what}")).to_string(), mend));
+            let advice = "give the user's role readwrite on `prefix` and `/driftless/`, and check the cluster's quota";
+            return found.push(Finding::error(error.during(format!("write {what}")).to_string(), advice));
         }
     }
-    let learned = Learned::default();
-    match learned.learn(cluster).await {
+    let measured = MeasuredLimits::default();
+    match measured.learn(cluster).await {
         Ok(()) => {
-            let Takes { ops, bytes } = learned.takes();
+            let TxnSize { ops, bytes } = measured.max_txn();
             let what = format!(
                 "one transaction can hold {ops} operations and {} KiB; driftless splits larger transactions of the \
                  source, and logs and counts them",

@@ -106,8 +106,8 @@ async fn write(cluster: &Cluster, attempt: &str, txn: Txn) -> Result<Option<TxnR
     Ok(answer.succeeded().then_some(answer))
 }
 
-/// Finds the other streams that write some of the same keys as `stream`. Their [`Neighbours::proof`] is the revision at
-/// which this function read the streams.
+/// Finds the other streams that write some of the same keys as `stream`. [`Neighbours::proof`] is the revision of this
+/// read.
 pub async fn neighbours(cluster: &Cluster, stream: &StreamId) -> Result<Neighbours<i64>> {
     let attempt = "read the records of all streams";
     let answer = cluster

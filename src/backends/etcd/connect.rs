@@ -1,8 +1,8 @@
 //! Keeps one live connection to a cluster. Everything on one side of a pipeline shares it. When the connection is lost,
 //! the next request goes to another peer.
 //!
-//! A member is used only if it belongs to the cluster that answered first, knows a leader, and is not a learner. Its
-//! answers are then never older than the request. The first peer to try is the one after the last that failed.
+//! A member is used only if it belongs to the cluster that answered first, knows a leader, and is not a learner. Such a
+//! member never returns stale data. After a failure, the peers are tried in round-robin order.
 //!
 //! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] is for all
 //! others. It sends them once, and the caller decides what a lost answer means.
@@ -18,10 +18,10 @@ use tonic::transport::Endpoint;
 
 use super::fault::{Cause, cause, fault, silent};
 use super::layout::Keys;
-use super::lease::Memory;
+use super::lease::LeaseCache;
 use super::options::Options;
 use super::tls;
-use super::version::{OLDEST, TELLS_ROOT_ALONE, Version};
+use super::version::{OLDEST, STATUS_ROOT_ONLY, Version};
 use crate::error::{Error, Result};
 
 /// LIMIT: the largest answer that we accept. etcd advises values of up to 1.5 MiB, and pages are cut to a fraction of
@@ -29,10 +29,10 @@ use crate::error::{Error, Result};
 pub const MAX_ANSWER: usize = 32 << 20;
 /// LIMIT: how long to wait for an answer. A cluster that has a leader answers within milliseconds; an election takes a
 /// second or two.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// If for this long only peers of another cluster answer, driftless assumes that this cluster has replaced the known
-/// one. Until then, the known cluster may just be down.
-const STRANGE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// If all reachable peers belong to a different cluster for this long, driftless assumes that the original cluster was
+/// replaced. Until then, the original may just be down.
+const REPLACED_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of a call of the client library.
 pub type Reply<T> = Result<T, ClientError>;
@@ -44,7 +44,7 @@ pub struct Cluster(Arc<Inner>);
 struct Inner {
     options: Options,
     state: Mutex<State>,
-    leases: Memory,
+    leases: LeaseCache,
 }
 
 #[derive(Default)]
@@ -52,12 +52,12 @@ struct State {
     live: Option<Live>,
     /// The index of the peer to try first.
     next: usize,
-    /// The cluster that answered first; every later peer must belong to it.
+    /// The id of the cluster that answered first. Every later peer must belong to that cluster.
     cluster: Option<u64>,
     /// How many connections were made.
     made: u64,
-    /// The time since which all peers that answered belonged to the same other cluster.
-    strange: Option<Instant>,
+    /// Since when all reachable peers have reported the same unexpected cluster id.
+    other_cluster_since: Option<Instant>,
 }
 
 /// A connection to one member.
@@ -71,11 +71,11 @@ pub struct Live {
     pub peer: String,
     /// The cluster's identity.
     pub cluster: u64,
-    /// The member's version. If the member hides it from our user, the oldest version that does so.
+    /// The member's version. If our user may not read it, [`STATUS_ROOT_ONLY`] is assumed.
     pub version: Version,
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
-    /// The member's own status; `None` if it reports that only to the role `root`.
+    /// The member's status; `None` if only the role `root` may read it.
     pub health: Option<Health>,
     number: u64,
 }
@@ -115,12 +115,12 @@ impl Cluster {
         }
         tls::endpoints(options)?;
         user(options)?;
-        let leases = Memory::new(options.lease_budget);
+        let leases = LeaseCache::new(options.lease_budget);
         Ok(Self(Arc::new(Inner { options: options.clone(), state: Mutex::default(), leases })))
     }
 
     /// Returns the cached answers about the cluster's leases.
-    pub(super) fn memory(&self) -> &Memory {
+    pub(super) fn cache(&self) -> &LeaseCache {
         &self.0.leases
     }
 
@@ -141,15 +141,17 @@ impl Cluster {
         };
         // A rotation of certificates and passwords may be writing these files right now, so a later attempt may
         // succeed.
-        let endpoints = tls::endpoints(self.options()).map_err(Error::by_the_other_side)?;
-        let user = user(self.options()).map_err(Error::by_the_other_side)?;
-        let (mut told, mut others): (Option<Error>, Vec<u64>) = (None, Vec::new());
+        let endpoints = tls::endpoints(self.options()).map_err(Error::blame_server)?;
+        let user = user(self.options()).map_err(Error::blame_server)?;
+        let (mut failure, mut others): (Option<Error>, Vec<u64>) = (None, Vec::new());
         for step in 0..endpoints.len() {
             let index = (next + step) % endpoints.len();
             let Some(endpoint) = endpoints.get(index) else { continue };
-            let met = self.meet(endpoint, user.as_ref()).await;
-            others.extend(met.iter().map(|live| live.cluster).filter(|now| cluster.is_some_and(|known| known != *now)));
-            match met.and_then(|live| same_cluster(cluster, live, endpoints.len())) {
+            let connected = self.connect_peer(endpoint, user.as_ref()).await;
+            others.extend(
+                connected.iter().map(|live| live.cluster).filter(|now| cluster.is_some_and(|known| known != *now)),
+            );
+            match connected.and_then(|live| same_cluster(cluster, live, endpoints.len())) {
                 Ok(mut live) => {
                     let mut state = self.state();
                     // Another caller has connected in the meantime.
@@ -161,41 +163,40 @@ impl Cluster {
                         self.0.leases.forget();
                     }
                     state.made += 1;
-                    state.strange = None;
+                    state.other_cluster_since = None;
                     live.number = state.made;
                     (state.next, state.cluster) = (index, Some(live.cluster));
                     return Ok(state.live.insert(live).clone());
                 }
                 Err(error) => {
-                    told = Some(match told {
-                        Some(before) => weigh(before, error, cluster.is_some()),
+                    failure = Some(match failure {
+                        Some(before) => choose_error(before, error, cluster.is_some()),
                         None => error,
                     });
                 }
             }
         }
-        if self.is_made_anew(&others, endpoints.len()) {
+        if self.is_replaced(&others, endpoints.len()) {
             self.0.leases.forget();
             return Err(Error::transient("connect to etcd: the peers now belong to another cluster than before"));
         }
-        Err(told.unwrap_or_else(|| Error::config("connect to etcd: `peers` is empty")))
+        Err(failure.unwrap_or_else(|| Error::config("connect to etcd: `peers` is empty")))
     }
 
-    /// Returns whether another cluster has replaced the known one. All peers must belong to the new cluster. After
-    /// [`STRANGE`], it is enough if all peers that answer do. `others`: for each peer of another cluster, the identity
-    /// of that cluster.
-    fn is_made_anew(&self, others: &[u64], peers: usize) -> bool {
+    /// Returns whether a new cluster has replaced the known one: all peers report the same new cluster id. After
+    /// [`REPLACED_AFTER`], unreachable peers are ignored. `others`: the unexpected cluster ids, one per peer.
+    fn is_replaced(&self, others: &[u64], peers: usize) -> bool {
         let mut state = self.state();
         if others.is_empty() || others.iter().any(|other| Some(other) != others.first()) {
-            state.strange = None;
+            state.other_cluster_since = None;
             return false;
         }
-        let since = *state.strange.get_or_insert_with(Instant::now);
-        let is_anew = others.len() == peers || since.elapsed() > STRANGE;
-        if is_anew {
-            (state.cluster, state.strange) = (None, None);
+        let since = *state.other_cluster_since.get_or_insert_with(Instant::now);
+        let replaced = others.len() == peers || since.elapsed() > REPLACED_AFTER;
+        if replaced {
+            (state.cluster, state.other_cluster_since) = (None, None);
         }
-        is_anew
+        replaced
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -222,12 +223,12 @@ impl Cluster {
     /// Translates an error of the member that is connected now.
     pub fn fault(&self, attempt: &str, error: &ClientError) -> Error {
         let at = self.state().live.as_ref().map(|live| live.at(attempt));
-        self.told(at.as_deref().unwrap_or(attempt), error)
+        self.translate(at.as_deref().unwrap_or(attempt), error)
     }
 
     /// Translates an error. If the cluster refuses a password that it has accepted before, the password was changed.
     /// The error is then transient, because each new connection reads the password file again.
-    fn told(&self, attempt: &str, error: &ClientError) -> Error {
+    fn translate(&self, attempt: &str, error: &ClientError) -> Error {
         if cause(error) == Cause::BadPassword && self.state().cluster.is_some() {
             return Error::transient(format!(
                 "{attempt}: the cluster no longer accepts the username or password; driftless reads `password_file` \
@@ -237,8 +238,8 @@ impl Cluster {
         fault(attempt, error)
     }
 
-    /// Sends a request like [`Cluster::ask`]. An error that is not about the connection becomes the inner result,
-    /// unchanged.
+    /// Like [`Cluster::ask`], but returns etcd's own errors untranslated in the inner result. Connection errors are in
+    /// the outer result.
     pub async fn try_ask<T, F>(&self, attempt: &str, question: impl Fn(Live) -> F) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
@@ -248,46 +249,48 @@ impl Cluster {
         loop {
             left -= 1;
             let live = self.live().await?;
-            let answer = timeout(PATIENCE, question(live.clone())).await;
-            match self.judge(attempt, &live, answer) {
+            let answer = timeout(REQUEST_TIMEOUT, question(live.clone())).await;
+            match self.check_connection(attempt, &live, answer) {
                 Err(_) if left > 0 => {}
-                judged => return judged,
+                checked => return checked,
             }
         }
     }
 
-    /// Sends a request that changes something, once. An error that is not about the connection becomes the inner
-    /// result, unchanged. After a connection error the outcome is unknown, and the next request goes to another peer.
+    /// Sends a write request once, without a retry. Returns etcd's own errors untranslated in the inner result. After a
+    /// connection error the outcome is unknown, and the next request goes to another peer.
     pub async fn once<T, F>(&self, attempt: &str, question: impl FnOnce(Live) -> F) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {
         let live = self.live().await?;
-        let answer = timeout(PATIENCE, question(live.clone())).await;
-        self.judge(attempt, &live, answer)
+        let answer = timeout(REQUEST_TIMEOUT, question(live.clone())).await;
+        self.check_connection(attempt, &live, answer)
     }
 
-    /// If a request failed and a new connection may help, drops the connection `live` and returns an error. Any other
-    /// error becomes the inner result, unchanged.
-    fn judge<T>(&self, attempt: &str, live: &Live, answer: Result<Reply<T>, Elapsed>) -> Result<Reply<T>> {
+    /// If a request failed and a new connection may help, drops the connection `live` and returns an error. Returns any
+    /// other error untranslated in the inner result.
+    fn check_connection<T>(&self, attempt: &str, live: &Live, answer: Result<Reply<T>, Elapsed>) -> Result<Reply<T>> {
         let failed = match answer {
             Ok(Ok(answer)) => return Ok(Ok(answer)),
             Ok(Err(error)) => match cause(&error) {
-                Cause::Away | Cause::TokenExpired | Cause::BadPassword => self.told(&live.at(attempt), &error),
+                Cause::Unavailable | Cause::TokenExpired | Cause::BadPassword => {
+                    self.translate(&live.at(attempt), &error)
+                }
                 // Users were enabled on the cluster after we connected.
                 Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
-                    Error::transient(format!("{attempt}: the cluster now requires a login, and did not before"))
+                    Error::transient(format!("{attempt}: the cluster now requires a login; reconnecting"))
                 }
                 _ => return Ok(Err(error)),
             },
-            Err(_) => silent(&live.at(attempt), PATIENCE),
+            Err(_) => silent(&live.at(attempt), REQUEST_TIMEOUT),
         };
         self.forget(live);
         Err(failed)
     }
 
     /// Connects to one peer, logs in and asks for its status.
-    async fn meet(&self, endpoint: &Endpoint, user: Option<&(String, String)>) -> Result<Live> {
+    async fn connect_peer(&self, endpoint: &Endpoint, user: Option<&(String, String)>) -> Result<Live> {
         let peer = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
         let attempt = format!("connect to etcd at {peer}");
         let channel = match timeout(self.options().dial_timeout, endpoint.connect()).await {
@@ -295,7 +298,7 @@ impl Cluster {
             Ok(Err(error)) => return Err(fault(&attempt, &ClientError::TransportError(error))),
             Err(_) => return Err(silent(&attempt, self.options().dial_timeout)),
         };
-        let greet = async {
+        let handshake = async {
             let mut logged_in = user.is_some();
             let enter = |user| Client::from_channel(Channel::Tonic(channel.clone()), Some(settings(user)));
             let mut client = match enter(user).await {
@@ -308,16 +311,16 @@ impl Cluster {
             let member = self.member(&mut client).await?;
             Ok((client, member, logged_in))
         };
-        let (client, member, logged_in) = match timeout(PATIENCE, greet).await {
-            Ok(Ok(met)) => met,
+        let (client, member, logged_in) = match timeout(REQUEST_TIMEOUT, handshake).await {
+            Ok(Ok(connected)) => connected,
             Ok(Err(error)) => {
-                let told = self.told(&attempt, &error);
-                let hint = endpoint.uri().scheme_str() == Some("https") && cause(&error) == Cause::Away;
+                let failure = self.translate(&attempt, &error);
+                let hint = endpoint.uri().scheme_str() == Some("https") && cause(&error) == Cause::Unavailable;
                 // Perhaps the cluster rejected our certificate, and the connection ended before that answer arrived.
-                let mend = "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
-                return Err(if hint { told.with(mend) } else { told });
+                let advice = "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
+                return Err(if hint { failure.with(advice) } else { failure });
             }
-            Err(_) => return Err(silent(&attempt, PATIENCE)),
+            Err(_) => return Err(silent(&attempt, REQUEST_TIMEOUT)),
         };
         let version = member.version;
         if version < OLDEST {
@@ -342,8 +345,8 @@ impl Cluster {
         })
     }
 
-    /// Asks a member for its status. Some releases report it only to the role `root`. Then this reads a key instead,
-    /// which fails if the member is a learner or has no leader.
+    /// Asks a member for its status. If only the role `root` may read the status, reads a key instead. That read fails
+    /// if the member is a learner or has no leader.
     async fn member(&self, client: &mut Client) -> Result<Member, ClientError> {
         let cluster =
             |header: Option<&etcd_client::ResponseHeader>| header.map(etcd_client::ResponseHeader::cluster_id);
@@ -352,7 +355,7 @@ impl Cluster {
                 let key = Keys::new(self.options().layout, self.options().prefix.as_bytes()).first(b"");
                 let read = client.get(key, Some(GetOptions::new().with_keys_only())).await?;
                 let cluster = cluster(read.header());
-                return Ok(Member { cluster, version: TELLS_ROOT_ALONE, ready: true, health: None });
+                return Ok(Member { cluster, version: STATUS_ROOT_ONLY, ready: true, health: None });
             }
             status => status?,
         };
@@ -369,10 +372,10 @@ impl Cluster {
     }
 }
 
-/// Chooses between the errors of two peers. If no peer has ever answered, prefers an error that a person must fix.
-/// Otherwise waiting may help, so prefers a transient error, and adds the other one as its cause.
-fn weigh(one: Error, other: Error, answered: bool) -> Error {
-    match (one.fault().passes(), other.fault().passes()) {
+/// Chooses which of two peers' errors to report. If no peer has ever answered, prefers a permanent error. Otherwise
+/// prefers a transient error, because a retry may help, and attaches the permanent error as its cause.
+fn choose_error(one: Error, other: Error, answered: bool) -> Error {
+    match (one.fault().is_transient(), other.fault().is_transient()) {
         (true, false) if answered => one.because(other),
         (false, true) if answered => other.because(one),
         (true, false) => other,
@@ -385,7 +388,7 @@ fn weigh(one: Error, other: Error, answered: bool) -> Error {
 fn same_cluster(cluster: Option<u64>, live: Live, peers: usize) -> Result<Live> {
     match cluster {
         Some(known) if known != live.cluster && peers > 1 => Err(Error::refused(format!(
-            "connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); keep those of one",
+            "connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); list only one cluster",
             live.cluster
         ))),
         _ => Ok(live),

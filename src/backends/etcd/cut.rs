@@ -8,8 +8,8 @@ use std::future::Future;
 use super::layout::after_all;
 use crate::error::Result;
 
-/// LIMIT: requests to divide one range. For each, the server walks over its index in memory, not on disk.
-const QUESTIONS: usize = 2_000;
+/// LIMIT: the most count requests for dividing one range. The server answers each from its in-memory index.
+const MAX_REQUESTS: usize = 2_000;
 
 /// A branch of the tree: keys that begin with the same bytes.
 struct Branch {
@@ -21,9 +21,9 @@ struct Branch {
     depth: usize,
 }
 
-/// Divides the keys from `from` to `end` (exclusive; a zero byte means no end) into at most `parts` parts. Returns the
-/// first key of each part except the first part. All these keys share their first `depth` bytes. `ask` returns the
-/// number of keys in a range, and the first one.
+/// Divides the keys from `from` to `end` (exclusive; a zero byte means no end) into at most `parts` parts, and returns
+/// the split keys. `depth`: the length of the prefix that all keys share. `ask` returns the number of keys in a range,
+/// and the first one.
 pub async fn cuts<F>(
     (from, end): (Vec<u8>, Vec<u8>),
     depth: usize,
@@ -36,7 +36,7 @@ where
     let (total, first) = ask(from, end.clone()).await?;
     let (Some(first), true) = (first, parts > 1) else { return Ok(Vec::new()) };
     let part = total.div_ceil(parts as u64).max(1);
-    let mut left = QUESTIONS;
+    let mut left = MAX_REQUESTS;
     let mut open = vec![Branch { first, end, count: total, depth }];
     let (mut cuts, mut passed) = (Vec::new(), 0);
     while let Some(branch) = open.pop() {

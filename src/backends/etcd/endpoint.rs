@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::backends::endpoint::{Endpoint, Side, Special, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, Extension, Side, Wanted, settings_of};
 use crate::backends::etcd::settings::EtcdSettings;
 use crate::backends::etcd::{BACKEND, Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};
 use crate::convert::Largest;
@@ -40,11 +40,11 @@ pub(super) fn open(settings: &EtcdSettings, wanted: &Wanted<'_>, side: Side) -> 
         followed: store.clone(),
         store,
         place,
-        special: Arc::new(Prefix { cluster, apart, written }),
+        extension: Arc::new(Prefix { cluster, apart, written }),
     })
 }
 
-/// Answers the questions that only the etcd backend can answer, for one prefix.
+/// The etcd-specific operations of an endpoint, for one prefix.
 struct Prefix {
     cluster: Cluster,
     apart: bool,
@@ -52,9 +52,9 @@ struct Prefix {
     written: Option<Arc<EtcdSink>>,
 }
 
-impl Special for Prefix {
-    /// Returns the cluster's own id. Adds the prefix if source and destination use separate ones, so that both can be
-    /// in one cluster.
+impl Extension for Prefix {
+    /// Returns the cluster's own id. Appends the prefix if the prefixes of source and destination do not overlap, so
+    /// that both sides can share a cluster.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
             let live = self.cluster.live().await?;

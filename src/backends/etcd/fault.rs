@@ -29,9 +29,9 @@ pub enum Cause {
     NoSpace,
     /// The server is overloaded.
     Busy,
-    /// We sent a user to a server without users.
+    /// We tried to log in, but the server has authentication disabled.
     AuthOff,
-    /// We sent no user to a server that asks for one.
+    /// We did not log in, but the server requires authentication.
     NoUser,
     /// User or password is wrong.
     BadPassword,
@@ -46,7 +46,7 @@ pub enum Cause {
     /// The cluster reports that its data is damaged.
     Damaged,
     /// The server did not answer, or it is not ready.
-    Away,
+    Unavailable,
     /// The request itself is wrong.
     Misused,
 }
@@ -56,8 +56,10 @@ pub fn cause(error: &ClientError) -> Cause {
     match error {
         ClientError::GRpcStatus(status) => of_status(status),
         ClientError::TransportError(error) if tls(error).is_some() => Cause::Certificate,
-        ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => Cause::Away,
-        ClientError::LeaseKeepAliveError(_) | ClientError::EndpointError(_) | ClientError::Internal(_) => Cause::Away,
+        ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => Cause::Unavailable,
+        ClientError::LeaseKeepAliveError(_) | ClientError::EndpointError(_) | ClientError::Internal(_) => {
+            Cause::Unavailable
+        }
         _ => Cause::Misused,
     }
 }
@@ -90,7 +92,7 @@ fn of_status(status: &Status) -> Cause {
         // A proxy in front of the cluster has a limit of its own.
         _ if says("HTTP status code 413") => Cause::RequestTooLarge,
         Code::InvalidArgument | Code::Unimplemented => Cause::Misused,
-        _ => Cause::Away,
+        _ => Cause::Unavailable,
     }
 }
 
@@ -153,18 +155,18 @@ pub fn fault(attempt: &str, error: &ClientError) -> Error {
         }
         Cause::NoLease => (Fault::Transient, "the lease is gone"),
         Cause::Damaged => (Fault::Corrupt, "the cluster reports that its data is damaged"),
-        Cause::Away => (Fault::Transient, "the cluster does not answer, or is not ready"),
+        Cause::Unavailable => (Fault::Transient, "the cluster does not answer, or is not ready"),
         Cause::Misused => (Fault::Bug, "etcd does not accept such a request"),
     };
     let told = Error::new(fault, format!("{attempt}: {what}"));
-    match told_by(error) {
+    match safe_text(error) {
         Some(said) => told.because(said),
         None => told,
     }
 }
 
 /// Returns the part of the error's own text that may be shown.
-fn told_by(error: &ClientError) -> Option<String> {
+fn safe_text(error: &ClientError) -> Option<String> {
     let source: &(dyn StdError + 'static) = match error {
         ClientError::GRpcStatus(status) if status.message().starts_with("etcdserver: ") => {
             return Some(status.message().to_owned());
@@ -231,9 +233,9 @@ mod tests {
             (Code::InvalidArgument, "etcdserver: revision of auth store is old", TokenExpired, Fault::Transient),
             (Code::PermissionDenied, "etcdserver: permission denied", Denied, Fault::Refused),
             (Code::NotFound, "etcdserver: requested lease not found", NoLease, Fault::Transient),
-            (Code::Unavailable, "etcdserver: no leader", Away, Fault::Transient),
-            (Code::Unavailable, "etcdserver: leader changed", Away, Fault::Transient),
-            (Code::Unknown, "etcdserver: something new", Away, Fault::Transient),
+            (Code::Unavailable, "etcdserver: no leader", Unavailable, Fault::Transient),
+            (Code::Unavailable, "etcdserver: leader changed", Unavailable, Fault::Transient),
+            (Code::Unknown, "etcdserver: something new", Unavailable, Fault::Transient),
             (Code::DataLoss, "etcdserver: corrupt cluster", Damaged, Fault::Corrupt),
         ] {
             let error = status(code, text);

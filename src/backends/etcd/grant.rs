@@ -4,9 +4,10 @@
 //! second later. So no key expires early, and none more than ten seconds late. That includes the rounding of the
 //! source's expiry time.
 //!
-//! A new etcd leader restarts every lease with its full time, and tells no client. So a lease takes new keys only for a
-//! short while and under one leader, and [`super::mend`] repairs the keys of extended leases. Leases are never kept
-//! alive, and never revoked, because a late commit may still put keys under them. An unused lease ends by itself.
+//! A new etcd leader resets every lease to its full TTL, and notifies no client. So driftless attaches keys to a lease
+//! only briefly, and not after an election. [`super::lease_repair`] repairs the keys of extended leases. Leases are
+//! never kept alive, and never revoked, because a late commit may still put keys under them. An unused lease ends by
+//! itself.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,11 +30,11 @@ const BUCKET: i64 = 5;
 const USED_FOR: Duration = Duration::from_secs(60);
 /// LIMIT: cached leases for new keys, some 50 bytes each. When the cache is full, it is cleared, and new leases are
 /// granted when needed.
-const REMEMBERED: usize = 20_000;
-/// LIMIT: leases remembered until they end, some 50 bytes each. The keys of any further lease expire too late after an
-/// election, because [`super::mend`] does not know them.
-const KEPT: usize = 100_000;
-/// LIMIT: concurrent grants. Each is a write at the cluster, which writes many of them together.
+const MAX_CACHED: usize = 20_000;
+/// LIMIT: leases that are tracked for [`super::lease_repair`], some 50 bytes each. After an election, the keys of an
+/// untracked lease expire too late.
+const MAX_TRACKED: usize = 100_000;
+/// LIMIT: concurrent grant requests. Each is a write, and etcd batches concurrent writes.
 const AT_ONCE: usize = 32;
 /// The longest lease that etcd grants, in seconds.
 const LONGEST: i64 = 9_000_000_000;
@@ -60,8 +61,8 @@ pub struct Grants {
     cluster: Cluster,
     known: Mutex<HashMap<Bucket, Granted>>,
     /// Each lease with its intended end, and the last Raft term in which that end was confirmed.
-    kept: Mutex<HashMap<i64, (Bucket, u64)>>,
-    /// The newest Raft term that an answer has named. Each election begins a new term.
+    tracked: Mutex<HashMap<i64, (Bucket, u64)>>,
+    /// The highest Raft term seen in an etcd response. Each election begins a new term.
     term: AtomicU64,
 }
 
@@ -75,41 +76,41 @@ struct Granted {
 impl Grants {
     /// Creates an empty set. Grants nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { cluster: cluster.clone(), known: Mutex::default(), kept: Mutex::default(), term: AtomicU64::new(0) }
+        Self { cluster: cluster.clone(), known: Mutex::default(), tracked: Mutex::default(), term: AtomicU64::new(0) }
     }
 
     /// Notes the Raft term of an answer. Leases of older terms get no new keys.
-    pub fn saw(&self, term: u64) {
+    pub fn observe_term(&self, term: u64) {
         // ORDERING: Relaxed, a number that only grows and guards nothing.
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
     /// Returns the leases that an election up to `term` may have extended, each with its intended end.
-    pub fn suspects(&self, term: u64) -> Vec<(i64, Bucket)> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
+    pub fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
+        let tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
+        tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
     }
 
-    /// Notes that a lease ends as intended, as of `term`.
-    pub fn is_right(&self, lease: i64, term: u64) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, seen)) = kept.get_mut(&lease) {
+    /// Records that the lease still had its intended end in the Raft term `term`.
+    pub fn confirm(&self, lease: i64, term: u64) {
+        let mut tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, seen)) = tracked.get_mut(&lease) {
             *seen = (*seen).max(term);
         }
     }
 
     /// Forgets a lease that has no keys any more.
-    pub fn is_empty(&self, lease: i64) {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).remove(&lease);
+    pub fn untrack(&self, lease: i64) {
+        self.tracked.lock().unwrap_or_else(PoisonError::into_inner).remove(&lease);
     }
 
-    fn keep(&self, lease: i64, bucket: Bucket, term: u64, now: Micros) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() >= KEPT {
-            kept.retain(|_, (bucket, _)| *bucket > now / SECOND);
+    fn track(&self, lease: i64, bucket: Bucket, term: u64, now: Micros) {
+        let mut tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
+        if tracked.len() >= MAX_TRACKED {
+            tracked.retain(|_, (bucket, _)| *bucket > now / SECOND);
         }
-        if kept.len() < KEPT {
-            kept.insert(lease, (bucket, term));
+        if tracked.len() < MAX_TRACKED {
+            tracked.insert(lease, (bucket, term));
         }
     }
 
@@ -121,7 +122,7 @@ impl Grants {
         }
         let mut missing = Vec::new();
         {
-            // ORDERING: Relaxed, see `saw`.
+            // ORDERING: Relaxed, see `observe_term`.
             let (known, now, term) = (self.lock(), Instant::now(), self.term.load(Ordering::Relaxed));
             let usable = |granted: &&Granted| now.duration_since(granted.at) < USED_FOR && granted.term >= term;
             for bucket in buckets {
@@ -138,7 +139,8 @@ impl Grants {
         Ok(leases)
     }
 
-    /// Grants a lease for a bucket. If the answer is lost, grants another one; the first ends by itself.
+    /// Grants a lease for a bucket. If the response is lost, the retry grants a second lease, and the first expires
+    /// unused.
     async fn grant(&self, bucket: Bucket) -> Result<(Bucket, i64)> {
         let (at, now) = (Instant::now(), wall()?);
         let seconds = seconds(bucket, now);
@@ -147,13 +149,13 @@ impl Grants {
             .ask("grant a lease", |mut live| async move { live.client.lease_grant(seconds, None).await })
             .await?;
         let (lease, term) = (answer.id(), answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
-        self.saw(term);
-        self.keep(lease, bucket, term, now);
+        self.observe_term(term);
+        self.track(lease, bucket, term, now);
         let mut known = self.lock();
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHED {
             known.retain(|_, granted| at.duration_since(granted.at) < USED_FOR);
         }
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHED {
             known.clear();
         }
         known.insert(bucket, Granted { lease, at, term });

@@ -18,7 +18,7 @@ use crate::model::Layout;
 /// The prefix of our own records.
 pub const OURS: &[u8] = b"/driftless/";
 
-/// How etcd writes the end of a range that has no end.
+/// The range end that etcd treats as unbounded.
 const NO_END: &[u8] = b"\0";
 
 /// Converts keys to stored keys and back, for one layout and one prefix.

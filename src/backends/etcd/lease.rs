@@ -2,9 +2,9 @@
 //! for a while.
 //!
 //! etcd tells only how many whole seconds a lease has left. The end returned here is never early, and up to three
-//! seconds late. It stays the same, to the byte, until the lease is renewed, so that an unchanged row looks unchanged.
-//! A renewal makes no event. So a cached answer is refreshed after a while, and before a third of the remaining time
-//! is gone. This module never grants, keeps alive or revokes a lease.
+//! seconds late. It changes only when the lease is renewed, so an unchanged row keeps exactly the same body. A renewal
+//! makes no event. So a cached answer is refreshed after a while, and before a third of the remaining time is gone.
+//! This module never grants, keeps alive or revokes a lease.
 //!
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 
@@ -21,33 +21,33 @@ use super::connect::Cluster;
 use crate::error::{Error, Fault, Result};
 use crate::model::Micros;
 
-/// How long to wait before asking for leases again if the cluster did not answer.
-const AGAIN: Duration = Duration::from_millis(200);
+/// The pause before a failed lease request is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// LIMIT: concurrent requests; with a round trip of 10 ms that allows 1 600 a second.
 const AT_ONCE: usize = 16;
-/// LIMIT: how long a cached answer is valid. A comparison that takes longer asks again and sees a renewal.
+/// LIMIT: how long a cached answer is valid. So a long comparison of both sides sees renewals.
 const GOOD_FOR: Duration = Duration::from_secs(30);
 /// LIMIT: cached leases, some 60 bytes each. When the cache is full, stale answers are dropped; if that is not enough,
 /// all are.
-const REMEMBERED: usize = 100_000;
+const MAX_CACHED: usize = 100_000;
 const SECOND: Micros = 1_000_000;
 
-/// Asks for the leases of one cluster.
+/// Reads when the leases of one cluster end.
 #[derive(Clone)]
 pub struct Leases(Cluster);
 
 /// The cached answers about one cluster's leases, shared by all users of the connection.
-pub(super) struct Memory {
-    pace: Mutex<Pace>,
-    known: Mutex<HashMap<i64, Known>>,
-    /// The newest Raft term that an answer has named. Each election begins a new term.
+pub(super) struct LeaseCache {
+    limiter: Mutex<RateLimiter>,
+    known: Mutex<HashMap<i64, Cached>>,
+    /// The highest Raft term seen in an etcd response. Each election begins a new term.
     term: AtomicU64,
 }
 
-impl Memory {
+impl LeaseCache {
     pub(super) fn new(budget: u32) -> Self {
-        Self { pace: Mutex::new(Pace::new(budget)), known: Mutex::default(), term: AtomicU64::new(0) }
+        Self { limiter: Mutex::new(RateLimiter::new(budget)), known: Mutex::default(), term: AtomicU64::new(0) }
     }
 
     /// Drops all cached answers.
@@ -57,7 +57,7 @@ impl Memory {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
+struct Cached {
     ends: Ends,
     /// The time at which the cached answer becomes invalid.
     stale: Instant,
@@ -74,7 +74,7 @@ pub enum Ends {
 
 /// etcd's answer about one lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct LeaseInfo {
     /// When the lease ends.
     pub ends: Ends,
     /// The stored keys under the lease, if they were requested.
@@ -82,35 +82,35 @@ pub struct Told {
 }
 
 impl Leases {
-    /// Creates the access to the leases of this cluster. Makes no request yet.
+    /// Creates a lease reader for this cluster. Makes no request yet.
     pub fn new(cluster: &Cluster) -> Self {
         Self(cluster.clone())
     }
 
     /// Notes the Raft term of an answer. A new leader restarts every lease with its full time, so a newer term drops
     /// all cached answers.
-    pub fn heard_of(&self, term: u64) {
-        let memory = self.0.memory();
+    pub fn observe_term(&self, term: u64) {
+        let cache = self.0.cache();
         // ORDERING: Relaxed: a caller that sees a new term late only reads its leases a little later.
-        let before = memory.term.fetch_max(term, Ordering::Relaxed);
+        let before = cache.term.fetch_max(term, Ordering::Relaxed);
         if before != 0 && before < term {
-            memory.forget();
+            cache.forget();
         }
     }
 
-    /// Returns the newest Raft term that an answer has named; 0 before the first answer.
+    /// Returns the highest Raft term seen in an etcd response; 0 before the first response.
     pub fn term(&self) -> u64 {
-        // ORDERING: Relaxed, as in `heard_of`.
-        self.0.memory().term.load(Ordering::Relaxed)
+        // ORDERING: Relaxed, as in `observe_term`.
+        self.0.cache().term.load(Ordering::Relaxed)
     }
 
-    /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `long`: the caller has
-    /// events that name these leases, and the stream does not repeat them.
+    /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `long`, because the
+    /// caller holds events that the watch will not send again.
     pub async fn ends_within(&self, leases: &BTreeSet<i64>, long: Duration) -> Result<HashMap<i64, Ends>> {
         let begun = Instant::now();
         loop {
             match self.ends(leases).await {
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < long => sleep(AGAIN).await,
+                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < long => sleep(RETRY_PAUSE).await,
                 ends => return ends,
             }
         }
@@ -121,8 +121,8 @@ impl Leases {
         let mut answers = HashMap::with_capacity(leases.len());
         let mut open = Vec::new();
         {
-            let memory = self.0.memory();
-            let (known, now) = (memory.known.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            let cache = self.0.cache();
+            let (known, now) = (cache.known.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
             for lease in leases {
                 match known.get(lease) {
                     Some(known) if now < known.stale => drop(answers.insert(*lease, known.ends)),
@@ -138,9 +138,9 @@ impl Leases {
     }
 
     /// Asks when one lease ends, and caches the answer. `keys`: also asks which stored keys are under the lease.
-    pub async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, Told)> {
-        let memory = self.0.memory();
-        let wait = memory.pace.lock().unwrap_or_else(PoisonError::into_inner).next(Instant::now());
+    pub async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
+        let cache = self.0.cache();
+        let wait = cache.limiter.lock().unwrap_or_else(PoisonError::into_inner).next(Instant::now());
         tokio::time::sleep_until(wait).await;
         let options = keys.then(|| LeaseTimeToLiveOptions::new().with_keys());
         let mut answer = self
@@ -150,17 +150,17 @@ impl Leases {
                 async move { live.client.lease_time_to_live(lease, options).await }
             })
             .await?;
-        self.heard_of(answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
+        self.observe_term(answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
         let ends = if left < 0 { Ends::Gone } else { Ends::At(end(wall()?, left), granted) };
-        let mut known = memory.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = cache.known.lock().unwrap_or_else(PoisonError::into_inner);
         let ends = settle(known.get(&lease).map(|known| known.ends), ends);
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHED {
             make_room(&mut known);
         }
-        known.insert(lease, Known { ends, stale: Instant::now() + good_for(left) });
-        Ok((lease, Told { ends, keys: std::mem::take(&mut answer.0.keys) }))
+        known.insert(lease, Cached { ends, stale: Instant::now() + good_for(left) });
+        Ok((lease, LeaseInfo { ends, keys: std::mem::take(&mut answer.0.keys) }))
     }
 }
 
@@ -170,8 +170,8 @@ pub(super) fn left(told: i64, granted: i64) -> i64 {
     if told < 0 { -1 } else { told.min(granted) }
 }
 
-/// Returns a time at which a lease that had `left` whole seconds at `now` has certainly ended. Adds one second because
-/// etcd rounds down, and one because [`settle`] may keep an earlier end. Then rounds up to a whole second.
+/// Returns an upper bound for the end of a lease that has `left` whole seconds at `now`. Adds one second because etcd
+/// rounds down, and one because [`settle`] may keep an earlier end. Then rounds up to a whole second.
 fn end(now: Micros, left: i64) -> Micros {
     let at = now.saturating_add(left.saturating_add(2).saturating_mul(SECOND));
     at.saturating_add(SECOND - 1).div_euclid(SECOND).saturating_mul(SECOND)
@@ -182,8 +182,8 @@ pub(super) fn soon() -> Result<Micros> {
     wall().map(|now| end(now, 0))
 }
 
-/// Chooses between the cached end of a lease and the new one. Keeps the cached end if the two differ only by rounding
-/// and by the time that the answers took.
+/// Chooses between the cached end of a lease and the new one. Keeps the cached end if rounding and latency explain the
+/// difference.
 fn settle(known: Option<Ends>, asked: Ends) -> Ends {
     match (known, asked) {
         // The cached end may be a second before the new one, because `end` has added a second. If it is over three
@@ -202,10 +202,10 @@ fn good_for(left: i64) -> Duration {
     third.min(GOOD_FOR)
 }
 
-fn make_room(known: &mut HashMap<i64, Known>) {
+fn make_room(known: &mut HashMap<i64, Cached>) {
     let now = Instant::now();
     known.retain(|_, known| now < known.stale);
-    if known.len() >= REMEMBERED {
+    if known.len() >= MAX_CACHED {
         known.clear();
     }
 }
@@ -216,13 +216,13 @@ pub(super) fn wall() -> Result<Micros> {
     since.ok_or_else(|| Error::config("read this machine's clock: it shows a time before 1970; correct it"))
 }
 
-/// Spaces requests over time.
-struct Pace {
+/// Limits the number of requests per second.
+struct RateLimiter {
     gap: Duration,
     free: Option<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(budget: u32) -> Self {
         Self { gap: Duration::from_secs(1) / budget.max(1), free: None }
     }
@@ -292,13 +292,13 @@ mod tests {
 
     #[test]
     fn lease_requests_stay_within_their_budget() {
-        let mut pace = Pace::new(10);
+        let mut limiter = RateLimiter::new(10);
         let now = Instant::now() + Duration::from_secs(10);
-        let waits: Vec<_> = (0..12).map(|_| pace.next(now).saturating_duration_since(now).as_millis()).collect();
+        let waits: Vec<_> = (0..12).map(|_| limiter.next(now).saturating_duration_since(now).as_millis()).collect();
         assert_eq!(waits, [0, 0, 100, 200, 300, 400, 500, 600, 700, 800, 900, 1000]);
         let later = now + Duration::from_secs(60);
-        assert!(pace.next(later) <= later, "a pause must save up requests for one moment only");
-        assert!(pace.next(later) <= later && pace.next(later) > later);
+        assert!(limiter.next(later) <= later, "a pause must save up requests for one moment only");
+        assert!(limiter.next(later) <= later && limiter.next(later) > later);
     }
 
     #[test]

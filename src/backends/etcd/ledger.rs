@@ -5,18 +5,17 @@
 //! | `stream/<name>` | JSON: owner, scope, and the division (how often the number of lanes has changed) |
 //! | `base/<name>` | JSON: the checkpoint that all lanes of the previous division had passed |
 //! | `lane/<name>/<division>/<lane>/epoch` | the lane's epoch |
-//! | `…/number` | number of the last commit that landed |
+//! | `…/number` | number of the last applied commit |
 //! | `…/beat` | the heartbeat: an epoch and a count |
 //! | `…/at/<slot>` | JSON: partition → position |
 //!
-//! A commit compares epoch and number, and raises the number. So commits of one lane land in the order of their
+//! A commit compares epoch and number, and raises the number. So commits of one lane are applied in the order of their
 //! numbers, whatever order they arrive in. A claim raises only the epoch, so it need not wait until the old owner stops
 //! committing.
 //!
 //! Each change of the lane count makes a new division. The same transaction deletes all keys of the old division, so a
-//! late commit finds nothing to match. The positions of a lane lie in a fixed number of keys, the slots; the
-//! partition's name selects the slot. So a commit writes few keys, however many partitions there are, and rewrites few
-//! unchanged positions.
+//! late commit finds nothing to match. A lane's positions are spread over a fixed number of keys (slots), by partition
+//! name. So a commit writes few keys, however many partitions there are, and rewrites few unchanged positions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,12 +64,12 @@ impl Stream {
 pub struct Lane {
     pub epoch: u64,
     /// The revision that created the lane's keys. It changes if the stream is forgotten and created again.
-    pub born: i64,
+    pub create_revision: i64,
     pub number: u64,
     /// The heartbeat: the epoch that sent it, and its count.
     pub beat: (u64, u64),
     pub checkpoint: Checkpoint,
-    /// Whether the lane's epoch and its number were found.
+    /// Whether the keys `epoch` and `number` were found.
     whole: (bool, bool),
 }
 
@@ -79,7 +78,7 @@ pub struct Lane {
 pub struct Own {
     /// The revision of the last write to the stream's record; each claim writes it.
     pub revision: i64,
-    /// The present division; see [`Stream::division`].
+    /// How often the lane count has changed; see [`Stream::division`].
     pub division: u64,
 }
 
@@ -95,7 +94,7 @@ pub struct LaneNames {
     root: String,
 }
 
-/// Returns the common prefix under which the records of all streams lie.
+/// Returns the key prefix of all stream records.
 pub fn streams() -> Vec<u8> {
     under("stream/")
 }
@@ -189,7 +188,7 @@ impl Lane {
     fn take(&mut self, what: &str, row: &PbKeyValue) -> Result<()> {
         match what {
             "epoch" => {
-                (self.epoch, self.born, self.whole.0) = (number(&row.value)?, row.create_revision, true);
+                (self.epoch, self.create_revision, self.whole.0) = (number(&row.value)?, row.create_revision, true);
             }
             "number" => (self.number, self.whole.1) = (number(&row.value)?, true),
             "beat" => {
@@ -260,7 +259,7 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Result<Option<Vec<u8>>> {
     if inside.is_empty() { Ok(None) } else { json(&inside).map(Some) }
 }
 
-/// Returns the slots in which these partitions lie.
+/// Returns the slots that store the positions of these partitions.
 pub fn slots<'a>(partitions: impl IntoIterator<Item = &'a PartitionId>) -> BTreeSet<usize> {
     partitions.into_iter().map(|partition| slot_of(partition, SLOTS)).collect()
 }

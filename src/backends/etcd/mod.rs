@@ -5,20 +5,20 @@
 //! | `settings`, `options` | reads the configuration; the options of one side |
 //! | `layout` | converts keys and values between a cluster's layout and the common form; pure |
 //! | `body` | the body of a row: value, expiry time, revision; pure |
-//! | `place` | the partition's name, and positions as text; pure |
+//! | `position` | the partition's name, and positions as text; pure |
 //! | `version` | which watch defects a server's version has; pure |
 //! | `fault` | translates every error of the client library |
 //! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
-//! | `lease` | asks when leases end: once for each, within a budget, and caches the answer |
+//! | `lease` | reads when leases expire, with a rate limit and a cache |
 //! | `read`, `store` | reads the current rows: pages, single keys, ranges |
-//! | `cut`, `reach` | cuts ranges by counting keys, and bounds each page so that the server counts few keys; pure |
+//! | `cut`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
 //! | `watch` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
 //! | `source` | the control side of a source: reads its head, and opens its stream of changes |
 //! | `check` | finds problems before they matter |
 //! | `ledger` | the stream records at a destination: keys, values; pure |
 //! | `sink`, `claim` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
 //! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
-//! | `grant`, `mend` | grants leases at a destination, each for many keys; corrects their expiry after an election |
+//! | `grant`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
 //! | `limits` | how much one transaction at a destination can hold |
 //!
 //! driftless only reads a source: it never grants, keeps alive or revokes a lease there.
@@ -34,12 +34,12 @@ pub mod fault;
 mod grant;
 pub mod layout;
 pub mod lease;
+mod lease_repair;
 mod ledger;
 pub mod limits;
-mod mend;
 pub mod options;
-pub mod place;
-mod reach;
+mod page_bounds;
+pub mod position;
 mod read;
 pub mod settings;
 pub mod sink;

@@ -15,7 +15,7 @@ use super::connect::{Cluster, MAX_ANSWER, Reply};
 use super::fault::{Cause, cause};
 use super::layout::Keys;
 use super::lease::{self, Ends, Leases};
-use super::reach::{Answer, Reaches};
+use super::page_bounds::{Answer, Branches};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Op};
 use crate::telemetry;
@@ -25,7 +25,7 @@ use crate::telemetry;
 const MAX_KEYS: usize = 500;
 /// LIMIT: bytes of one page, so that the answer stays far below [`MAX_ANSWER`] even if its values turn out large.
 const PAGE_BYTES: usize = 1 << 20;
-/// LIMIT: etcd's default for the operations of one transaction; a server that takes fewer gets fewer.
+/// LIMIT: operations per transaction, etcd's default. If the server refuses that many, the reader sends fewer.
 const MAX_OPS: usize = 128;
 
 /// Reads rows of one prefix.
@@ -37,7 +37,7 @@ pub(super) struct Reader {
     /// The revision to read at; `None`: the newest.
     at: Option<i64>,
     guess: Arc<Mutex<Guess>>,
-    reaches: Arc<Mutex<Reaches>>,
+    branches: Arc<Mutex<Branches>>,
 }
 
 /// Estimates for the size of the next request.
@@ -48,7 +48,7 @@ struct Guess {
     /// How many operations the server accepts in one transaction.
     ops: usize,
     /// Whether unreadable values were already reported.
-    told: bool,
+    reported: bool,
 }
 
 impl Cluster {
@@ -68,12 +68,12 @@ impl Reader {
             leases: Leases::new(cluster),
             at: None,
             // LIMIT: the first guess is high, so the first page is small. Its rows then correct the guess.
-            guess: Arc::new(Mutex::new(Guess { row: 8 << 10, ops: MAX_OPS, told: false })),
-            reaches: Arc::default(),
+            guess: Arc::new(Mutex::new(Guess { row: 8 << 10, ops: MAX_OPS, reported: false })),
+            branches: Arc::default(),
         }
     }
 
-    /// Returns the same reader, but at this revision; `None`: at the newest.
+    /// Returns a copy of this reader that reads at `revision`, or at the newest revision for `None`.
     pub(super) fn at(&self, revision: Option<i64>) -> Self {
         Self { at: revision, ..self.clone() }
     }
@@ -82,8 +82,8 @@ impl Reader {
         f(&mut self.guess.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn reaches<T>(&self, f: impl FnOnce(&mut Reaches) -> T) -> T {
-        f(&mut self.reaches.lock().unwrap_or_else(PoisonError::into_inner))
+    fn branches<T>(&self, f: impl FnOnce(&mut Branches) -> T) -> T {
+        f(&mut self.branches.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Asks for the cluster's identity and its newest revision.
@@ -122,17 +122,18 @@ impl Reader {
         bytes: usize,
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
-        let reach = self.reaches(|reaches| reaches.take(from));
+        let branch = self.branches(|branches| branches.take(from));
         loop {
             let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, MAX_KEYS));
-            let until = reach.until(from, end);
+            let until = branch.until(from, end);
             let options = self.options().with_limit(i64::try_from(limit).unwrap_or(1)).with_range(until.clone());
             match self.get_once(ATTEMPT, from, &options).await? {
                 Ok(answer) => {
                     let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
                     self.learn(&rows);
                     let keys = rows.first().zip(rows.last()).map(|(first, last)| (&first.key[..], &last.key[..]));
-                    let next = self.reaches(|reaches| reaches.next(reach, Answer { until, keys, more, count }, end));
+                    let next =
+                        self.branches(|branches| branches.next(branch, Answer { until, keys, more, count }, end));
                     return Ok((rows, next));
                 }
                 Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {
@@ -223,7 +224,7 @@ impl Reader {
     /// Reports how many rows had a value that could not be read.
     pub(super) fn left_out(&self, unreadable: u64) {
         if unreadable > 0 {
-            let first = self.guess(|guess| !std::mem::replace(&mut guess.told, true));
+            let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
             telemetry::unreadable(&self.cluster.options().stream, unreadable, first);
         }
     }
@@ -248,7 +249,8 @@ impl Reader {
     }
 
     /// Translates an error. If the cluster has compacted the fixed revision, the error is transient, and the caller
-    /// continues at a newer revision. It keeps the rows that it has: the stream brings their later changes.
+    /// continues at a newer revision. Rows that were already read stay valid, because the watch delivers their later
+    /// changes.
     fn failed(&self, attempt: &str, error: &ClientError) -> Error {
         match (cause(error), self.at) {
             (Cause::Compacted, Some(revision)) => Error::transient(format!(

@@ -19,8 +19,8 @@ use crate::yaml::Section;
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdSettings {
-    /// The beginning of every key. In Teleport's layout it begins with a slash. In the raw layout it is as configured,
-    /// or `None` in a destination that uses the source's prefix.
+    /// The prefix of every key. In Teleport's layout it begins with a slash. In the raw layout it is as configured, or
+    /// `None` in a destination that uses the source's prefix.
     pub prefix: Option<String>,
     /// All other options, without stream and prefix.
     pub options: Options,
@@ -32,7 +32,7 @@ const OURS: &str = "/driftless/";
 pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     // These control Teleport's own cache and client pool.
     keys.accept(&["buffer_size", "client_pool_size"]);
-    let (layout, insecure) = (keys.layout()?, keys.truth("insecure")?.unwrap_or(false));
+    let (layout, insecure) = (keys.layout()?, keys.boolean("insecure")?.unwrap_or(false));
     let file = |key| Ok(keys.text(key)?.filter(|path| !path.is_empty()).map(PathBuf::from));
     let both = |one: &'static str, other: &'static str, has_one: bool, has_other: bool| match (has_one, has_other) {
         (true, false) => Err(keys.wrong(one, format!("needs `{other}` beside it"))),

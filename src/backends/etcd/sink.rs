@@ -10,9 +10,9 @@ use super::claim;
 use super::connect::Cluster;
 use super::grant::Grants;
 use super::layout::Keys;
+use super::lease_repair::RepairedTerm;
 use super::ledger::Own;
-use super::limits::{Learned, limits};
-use super::mend::Mended;
+use super::limits::{MeasuredLimits, limits};
 use super::writer::EtcdLane;
 use crate::backends::conditional::{Claimed, ConditionalSink, Known, Neighbours, Place, Records};
 use crate::convert::Largest;
@@ -29,8 +29,8 @@ pub struct Prefix {
     pub(super) cluster: Cluster,
     pub(super) keys: Keys,
     pub(super) grants: Grants,
-    pub(super) learned: Learned,
-    pub(super) mended: Mended,
+    pub(super) measured: MeasuredLimits,
+    pub(super) repaired: RepairedTerm,
 }
 
 impl EtcdSink {
@@ -41,14 +41,14 @@ impl EtcdSink {
             cluster: cluster.clone(),
             keys: Keys::new(options.layout, options.prefix.as_bytes()),
             grants: Grants::new(cluster),
-            learned: Learned::default(),
-            mended: Mended::default(),
+            measured: MeasuredLimits::default(),
+            repaired: RepairedTerm::default(),
         })
     }
 
     /// Returns the size of the largest item that the cluster accepts, as far as it is known.
     pub fn largest(&self) -> Largest {
-        self.records().learned.largest.clone()
+        self.records().measured.largest.clone()
     }
 
     /// Measures the cluster's limits, as each claim does.
@@ -73,11 +73,11 @@ impl Records for Prefix {
 
     fn limits(&self) -> Limits {
         let options = self.cluster.options();
-        limits(self.learned.takes(), options.layout, options.prefix.len(), options.max_message)
+        limits(self.measured.max_txn(), options.layout, options.prefix.len(), options.max_message)
     }
 
     async fn open(&self, create: bool) -> Result<()> {
-        if create { self.learned.learn(&self.cluster).await } else { Ok(()) }
+        if create { self.measured.learn(&self.cluster).await } else { Ok(()) }
     }
 
     async fn read(&self, stream: &StreamId) -> Result<Option<Known<Own>>> {
@@ -88,7 +88,7 @@ impl Records for Prefix {
         claim::neighbours(&self.cluster, stream).await
     }
 
-    /// Never: the positions are in the data's cluster, so they are lost with it.
+    /// Always false: the checkpoint is in the same cluster as the data, so both are lost together.
     fn is_replaced(&self, _: &Own) -> bool {
         false
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::connect::Cluster;
-use super::place;
+use super::position;
 use super::read::Reader;
 use super::watch::{self, Shared};
 use crate::model::Checkpoint;
@@ -26,23 +26,23 @@ impl EtcdSource {
 impl Source for EtcdSource {
     crate::without!(repin, kept, keep, strained);
 
-    /// Reads the head, which includes the ends of leases. So if an open stream still has leases to read, waits until it
-    /// has read them.
+    /// Reads the head. Lease renewals move the head too, so this first waits until the open tail has read its pending
+    /// leases.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
             self.shared.want(revision);
             self.shared.settled().await;
-            let newest = place::position(revision);
+            let newest = position::position(revision);
             let head = self.shared.given().filter(|given| *given > newest).unwrap_or(newest);
-            Ok([(place::partition(cluster), head)].into_iter().collect())
+            Ok([(position::partition(cluster), head)].into_iter().collect())
         })
     }
 
     fn pin(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
-            Ok([(place::partition(cluster), place::position(revision))].into_iter().collect())
+            Ok([(position::partition(cluster), position::position(revision))].into_iter().collect())
         })
     }
 

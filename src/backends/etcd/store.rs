@@ -3,8 +3,8 @@
 //! A page begins right after the last key of the page before (that key and a zero byte). So no key is skipped, even if
 //! clients add and delete keys meanwhile.
 //!
-//! A frozen store reads every page at one revision. If the cluster compacts that revision, the frozen store is of no
-//! more use. The caller then takes a new one and continues after the last key.
+//! A frozen store reads every page at one revision. If the cluster compacts that revision, reads fail. The caller then
+//! freezes the store again and continues after the last key.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::model::{Batch, Layout, Position, Table};
 use crate::source::Fut;
 use crate::store::{Range, Store, between, bounds};
 
-/// LIMIT: into how many ranges the keys are divided at most, however many the caller wants.
+/// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;
 
 /// Reads the rows under one prefix of a cluster.

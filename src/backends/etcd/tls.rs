@@ -19,8 +19,8 @@ use crate::tls::{Check, Verifier, certificates};
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// LIMIT: how long a peer may take to answer a keep-alive. With [`KEEP_ALIVE`], a silent peer is given up within 15
 /// seconds.
-const KEEP_ALIVE_PATIENCE: Duration = Duration::from_secs(5);
-/// LIMIT: bytes that a member may send before we must confirm them. That allows 25 MB/s at a round trip of 80 ms.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// LIMIT: the HTTP/2 flow-control window of a stream, in bytes. It allows 25 MB/s at a round trip of 80 ms.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// LIMIT: the size of a file. Certificates and keys are a few KiB; a bundle of all of an operating system's authorities
 /// is smaller than this.
@@ -39,7 +39,7 @@ fn endpoint(peer: &str, options: &Options, tls: Option<&(ClientTlsConfig, Arc<Ve
         .map_err(|_| wrong("it is not an address such as https://etcd-1:2379"))?
         .connect_timeout(options.dial_timeout)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_PATIENCE)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(WATCHES * STREAM_WINDOW)

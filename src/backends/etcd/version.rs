@@ -1,7 +1,7 @@
 //! Tells which defects the watch of an etcd version has.
 //!
-//! etcd fixes a defect in several minor versions, in a patch release of each. All data here is from etcd's release
-//! notes. Pure.
+//! etcd backports each fix to a patch release of several minor versions. All data here is from etcd's release notes.
+//! Pure.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub const OLDEST: Version = Version::new(3, 4, 0);
 
 /// The oldest version that answers `Status` only to the role `root`. The versions 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11
 /// do that: etcd#21663.
-pub const TELLS_ROOT_ALONE: Version = Version::new(3, 5, 28);
+pub const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
 
 impl Version {
     /// Creates the version `major.minor.patch`.
@@ -50,7 +50,7 @@ impl Version {
     }
 
     /// Returns whether a new watch gets progress notifications even if its keys do not change.
-    pub fn tells_quiet_watches(self) -> bool {
+    pub fn notifies_idle_watches(self) -> bool {
         self.has(QUIET)
     }
 
@@ -122,7 +122,7 @@ mod tests {
         for (version, told) in
             [("3.4.30", false), ("3.4.31", true), ("3.5.12", false), ("3.5.13", true), ("3.6.0", true)]
         {
-            assert_eq!(of(version).tells_quiet_watches(), told, "{version}");
+            assert_eq!(of(version).notifies_idle_watches(), told, "{version}");
         }
     }
 

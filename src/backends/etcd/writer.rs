@@ -13,9 +13,9 @@ use super::claim::ranges;
 use super::fault::{Cause, cause};
 use super::layout::Keys;
 use super::lease::wall;
+use super::lease_repair;
 use super::ledger::{self, LaneNames};
-use super::limits::{Takes, stored};
-use super::mend;
+use super::limits::{TxnSize, stored};
 use super::sink::Prefix;
 use super::txn::Folded;
 use crate::backends::conditional::{Answer, Lane};
@@ -34,9 +34,9 @@ pub struct EtcdLane {
     stream: String,
     names: LaneNames,
     epoch: u64,
-    born: i64,
-    /// The repair of leases, which runs beside the commits while this writer exists.
-    mending: Mutex<JoinSet<()>>,
+    create_revision: i64,
+    /// The background task that repairs leases after an election. Dropping the writer aborts it.
+    repair_task: Mutex<JoinSet<()>>,
 }
 
 impl Lane for EtcdLane {
@@ -72,7 +72,14 @@ impl EtcdLane {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
     pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::Lane) -> Self {
         let (prefix, stream) = (Arc::clone(prefix), claim.stream.as_str().to_owned());
-        Self { prefix, stream, names, epoch: found.epoch, born: found.born, mending: Mutex::default() }
+        Self {
+            prefix,
+            stream,
+            names,
+            epoch: found.epoch,
+            create_revision: found.create_revision,
+            repair_task: Mutex::default(),
+        }
     }
 
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
@@ -89,7 +96,7 @@ impl EtcdLane {
                 None => TxnOp::delete(key, None),
             });
         }
-        let apart = folded.clears && folded.len() + ops.len() > prefix.learned.takes().ops;
+        let apart = folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().ops;
         if apart {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
@@ -109,20 +116,21 @@ impl EtcdLane {
                 prefix.grants.forget(&leases);
                 Ok(None)
             }
-            Err(error) => Err(self.refused(commit, &error, Takes { ops: count, bytes: size(commit, &prefix.keys)? })),
+            Err(error) => Err(self.refused(commit, &error, TxnSize { ops: count, bytes: size(commit, &prefix.keys)? })),
         }
     }
 
-    /// Sends the operations in one transaction. The cluster applies it only if the lane's last commit has the number
-    /// before `number`.
+    /// Sends the operations in one transaction. The cluster applies it only if this writer owns the lane and the last
+    /// commit was `number - 1`.
     async fn compare(&self, number: u64, ops: Vec<TxnOp>) -> Result<Result<Answer, ClientError>> {
         let before = number.checked_sub(1).ok_or_else(|| Error::bug("commits are counted from 1"))?;
-        let [epoch, born] = self.fence();
-        let compares = [epoch, born, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];
+        let [epoch, create_revision] = self.fence();
+        let compares =
+            [epoch, create_revision, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];
         let txn = Txn::new().when(compares).and_then(ops).or_else(self.gets());
         let answer = self.prefix.cluster.once(ATTEMPT, |mut live| async move { live.kv.txn(txn).await }).await?;
         if let Some(header) = answer.as_ref().ok().and_then(|answer| answer.header()) {
-            self.mend(header.raft_term());
+            self.start_lease_repair(header.raft_term());
         }
         Ok(match answer {
             Ok(answer) if answer.succeeded() => Ok(Answer::Applied),
@@ -136,14 +144,14 @@ impl EtcdLane {
         vec![TxnOp::get(self.names.epoch(), None), TxnOp::get(self.names.number(), None)]
     }
 
-    /// Tells from the lane's record whether this writer still owns the lane, and which commit was the last.
+    /// Decodes the lane's record: whether this writer still owns the lane, and the number of the last commit.
     fn read(&self, answer: etcd_client::TxnResponse) -> Result<Answer> {
         let rows: Vec<_> = ranges(answer).into_iter().flatten().collect();
         if rows.is_empty() {
             return Ok(Answer::Gone);
         }
         let lane = ledger::Lane::read(&self.names, &rows)?;
-        let is_ours = (lane.epoch, lane.born) == (self.epoch, self.born);
+        let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
         Ok(if is_ours { Answer::At(lane.number) } else { Answer::Superseded })
     }
 
@@ -151,44 +159,46 @@ impl EtcdLane {
     fn fence(&self) -> [Compare; 2] {
         [
             Compare::value(self.names.epoch(), CompareOp::Equal, ledger::text(self.epoch)),
-            Compare::create_revision(self.names.epoch(), CompareOp::Equal, self.born),
+            Compare::create_revision(self.names.epoch(), CompareOp::Equal, self.create_revision),
         ]
     }
 
     /// Starts the repair of leases if a new leader may have extended them. `term`: the Raft term of etcd's last answer.
-    fn mend(&self, term: u64) {
-        self.prefix.grants.saw(term);
-        if !self.prefix.mended.begin(term) {
+    fn start_lease_repair(&self, term: u64) {
+        self.prefix.grants.observe_term(term);
+        if !self.prefix.repaired.begin(term) {
             return;
         }
         let (prefix, fence) = (Arc::clone(&self.prefix), self.fence());
-        let mut mending = self.mending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut repair_task = self.repair_task.lock().unwrap_or_else(PoisonError::into_inner);
         // Dropping the old set aborts an earlier repair.
-        *mending = JoinSet::new();
-        mending.spawn(async move { mend::all(&prefix.cluster, &prefix.grants, &prefix.mended, &fence, term).await });
+        *repair_task = JoinSet::new();
+        repair_task.spawn(async move {
+            lease_repair::repair_all(&prefix.cluster, &prefix.grants, &prefix.repaired, &fence, term).await
+        });
     }
 
-    /// Decides what to do about a transaction that the cluster refused. `took` is its size.
-    fn refused(&self, commit: &Commit, error: &ClientError, took: Takes) -> Error {
-        let told = self.prefix.cluster.fault(ATTEMPT, error);
+    /// Decides what to do about a transaction that the cluster refused. `txn_size` is its size.
+    fn refused(&self, commit: &Commit, error: &ClientError, txn_size: TxnSize) -> Error {
+        let translated = self.prefix.cluster.fault(ATTEMPT, error);
         match cause(error) {
             cause @ (Cause::TooManyOps | Cause::RequestTooLarge) if commit.changes.len() > 1 => {
-                self.prefix.learned.shrink(cause == Cause::TooManyOps, took);
+                self.prefix.measured.shrink(cause == Cause::TooManyOps, txn_size);
                 // This error makes the lane start again from its checkpoint, with smaller commits.
-                Error::new(Fault::StageLost, "the destination now accepts only smaller commits").because(told)
+                Error::new(Fault::StageLost, "the destination now accepts only smaller commits").because(translated)
             }
-            Cause::RequestTooLarge if self.prefix.learned.refused(took.bytes) => {
+            Cause::RequestTooLarge if self.prefix.measured.refused(txn_size.bytes) => {
                 let what = format!(
                     "the destination does not accept an item of {} bytes; driftless leaves it out from now on",
-                    took.bytes
+                    txn_size.bytes
                 );
-                Error::new(Fault::StageLost, what).because(told)
+                Error::new(Fault::StageLost, what).because(translated)
             }
             Cause::RequestTooLarge => {
                 let key = commit.changes.iter().next().map(|row| shown(&row.table.name, row.key)).unwrap_or_default();
-                Error::rejected(format!("{key} is too large ({} bytes)", took.bytes)).because(told)
+                Error::rejected(format!("{key} is too large ({} bytes)", txn_size.bytes)).because(translated)
             }
-            _ => told,
+            _ => translated,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Creates the clients of librdkafka, runs their blocking calls, and translates their errors.
 //!
 //! librdkafka reconnects by itself, so a call to a broker that cannot be reached only times out. The cause arrives
-//! separately, as an event. [`Context`] keeps the last one for the error message.
+//! separately, as an event. [`Context`] keeps the last such event for the error message.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::error::{Error, Result};
 use crate::source::Fut;
 use crate::yaml::Secret;
 
-/// LIMIT: how long a broker may take to answer a question.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// LIMIT: how long a broker may take to answer a request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ impl ClientContext for Context {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        // These two say nothing about the cause.
+        // These two codes say nothing about the cause.
         let tells = |code: &Code| !matches!(code, Code::AllBrokersDown | Code::PartitionEOF);
         if let Some(code) = error.rdkafka_error_code().filter(tells) {
             let mut last = lock(&self.0);
@@ -144,7 +144,7 @@ pub(super) fn is_refusal(code: Code) -> bool {
 
 /// Translates an error code. `reason` is the text of the client or the broker.
 pub(super) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
-    // The rest tells the state of the client's connection.
+    // Cut off the suffix, which only describes the state of the client's connection.
     let reason = reason.split(" (after ").next().unwrap_or(reason);
     match code {
         Code::SSL => Error::refused(format!("{attempt}: {reason}; check `tls_ca_file` and the broker's address")),

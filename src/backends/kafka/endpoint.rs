@@ -14,7 +14,7 @@ use super::source::{KafkaSource, Partition};
 use super::store::{Heartbeats, KafkaStore, Role};
 use super::topic::Topic;
 use super::{BACKEND, admin, convert, lock};
-use crate::backends::endpoint::{self, Endpoint, Side, Special, Wanted};
+use crate::backends::endpoint::{self, Endpoint, Extension, Side, Wanted};
 use crate::convert::columns::ItemColumns;
 use crate::error::{Error, Result};
 use crate::model::{Assignment, Finding, Layout, Micros, Slice};
@@ -23,7 +23,8 @@ use crate::store::Store;
 
 pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
-    // Two destinations in one group would each get only some partitions. So a copied file gets a group of its own.
+    // The default group's name includes the destination. Two destinations in one group would each get only some of the
+    // partitions.
     let destination = serde_json::json!([wanted.sink.backend().0, wanted.sink.storage()]).to_string();
     let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
     topic.open(&format!("{}.{destination:08x}", Slice::pipeline(wanted.name)))?;
@@ -56,8 +57,8 @@ pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) ->
     };
     let store: Option<Arc<dyn Store>> =
         Some(Arc::new(KafkaStore { topic: Arc::clone(&topic), index, role: role.clone() }));
-    let special = Arc::new(TopicSide { topic, role });
-    Ok(Endpoint { backend: BACKEND, layout, source, sink, followed: store.clone(), store, place, special })
+    let extension = Arc::new(TopicSide { topic, role });
+    Ok(Endpoint { backend: BACKEND, layout, source, sink, followed: store.clone(), store, place, extension })
 }
 
 fn catalog(layout: Layout, wanted: &Wanted<'_>) -> Result<Catalog> {
@@ -69,13 +70,13 @@ fn catalog(layout: Layout, wanted: &Wanted<'_>) -> Result<Catalog> {
     Ok(Catalog { backend, layout, columns, prepared: Mutex::default(), progress: Mutex::default() })
 }
 
-/// Answers the requests about one side that is a topic.
+/// Implements [`Extension`] for a side that is a topic.
 struct TopicSide {
     topic: Arc<Topic>,
     role: Role,
 }
 
-impl Special for TopicSide {
+impl Extension for TopicSide {
     /// Returns the identity that the first capture gave the topic.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let role = self.role.clone();

@@ -1,6 +1,6 @@
 //! Writes a change as a record of Kafka, and reads it back. Pure.
 //!
-//! Key and value are for other programs. In the JSON formats they are those of Debezium, as Kafka Connect's
+//! A record's key and value are for other programs. The JSON formats use Debezium's layout, as Kafka Connect's
 //! `JsonConverter` writes them. The header [`HEADER`] has what driftless needs to restore the exact row. A reader needs
 //! no setting, because the header also says where the body is.
 
@@ -65,7 +65,8 @@ pub(super) enum Effect<'a> {
     Item { prefix: &'a [u8], start: usize, end: usize },
     /// Removes the key.
     Delete,
-    /// Follows a [`Effect::Delete`] with a value, so that compaction removes the key.
+    /// A record without a value, so that compaction removes the key. It follows each [`Effect::Delete`] that has a
+    /// value.
     Tombstone,
 }
 
@@ -95,7 +96,7 @@ impl<'a> Header<'a> {
     /// Decodes the header's value.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<Self> {
         let (&VERSION, rest) = bytes.split_first().ok_or_else(damaged)? else {
-            return Err(Error::config("a newer driftless has written it; use that version"));
+            return Err(Error::config("a newer driftless wrote this record; use that version"));
         };
         Ok(bincode::borrow_decode_from_slice(rest, bincode::config::standard()).map_err(|_| damaged())?.0)
     }
@@ -120,7 +121,7 @@ impl<'a> Header<'a> {
 }
 
 fn damaged() -> Error {
-    Error::corrupt("it is damaged; capture into a new topic")
+    Error::corrupt("the record is damaged; capture into a new topic")
 }
 
 /// The start and the end of some bytes in a record's value.
@@ -176,8 +177,8 @@ impl Encoder {
         }
     }
 
-    /// Replaces the contents of `key` and `value` by those for the put or delete `row`, and returns the record's
-    /// effect. `now` is the current time. A delete in the binary format has no value.
+    /// Encodes the put or delete `row` into `key` and `value`, which it clears first. Returns the record's effect.
+    /// `now` is the current time. A delete in the binary format has no value.
     pub(super) fn encode<'r>(
         &self,
         row: Row<'r>,
@@ -214,7 +215,7 @@ impl Encoder {
         out.write_all(self.around_key[1].as_bytes())
     }
 
-    /// Returns what [`Encoder::write_fields`] returns.
+    /// Writes the envelope of `row`. Returns the span from [`Encoder::write_fields`].
     fn write_value(&self, row: Row<'_>, values: &[Value], now: Micros, out: &mut Vec<u8>) -> std::io::Result<Span> {
         // Only rows that were read from a store have no commit time.
         let (op, begin, end) = match row.op {
@@ -234,7 +235,7 @@ impl Encoder {
         Ok(span)
     }
 
-    /// Writes the value of each column. Returns where the base64 of the last column of bytes is in `out`.
+    /// Writes the value of each column. Returns the span in `out` of the last binary column's base64.
     fn write_fields<'v>(
         &self,
         fields: impl Iterator<Item = (usize, &'v Value)>,
@@ -246,7 +247,7 @@ impl Encoder {
             out.extend((place > 0).then_some(b','));
             out.write_all(name.as_bytes())?;
             match value {
-                // Base64 needs no escapes. Only a key of this type may be another text.
+                // Base64 needs no escapes. Only a key column of this type may hold text that is not base64.
                 Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
                     span = (out.len() + 1, out.len() + 1 + base64.len());
                     append(out, ["\"", base64, "\""]);

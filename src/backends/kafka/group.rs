@@ -23,8 +23,8 @@ const COMMIT_EVERY: Duration = Duration::from_secs(5);
 /// LIMIT: how long a stopping process waits for the group to note that it has left.
 const LEAVE: Duration = Duration::from_secs(2);
 
-/// LIMIT: the group gives up a silent member after six seconds, the least that brokers allow. A member learns of a
-/// change with its next heartbeat.
+/// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
+/// rebalance with its next heartbeat.
 const PROPERTIES: &[(&str, &str)] = &[
     ("partition.assignment.strategy", "cooperative-sticky"),
     ("session.timeout.ms", "6000"),
@@ -72,7 +72,7 @@ impl ConsumerContext for Events {
 
     fn post_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         let (Rebalance::Assign(_), Ok(ours)) = (rebalance, consumer.assignment()) else { return };
-        // If this fails, the member only drops the records that it gets.
+        // A failed pause is harmless: the member discards the records that it receives.
         drop(consumer.pause(&ours));
         let numbers: Vec<i32> = ours.elements().iter().map(|one| one.partition()).collect();
         tracing::info!(partitions = ?numbers, "the consumer group has assigned partitions to this process");
@@ -125,7 +125,7 @@ impl Group {
         }
     }
 
-    /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for people.
+    /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
     fn commit(&self, consumer: &BaseConsumer<Events>, topic: &str) {
         let mut list = TopicPartitionList::new();
         for (index, offset) in std::mem::take(&mut *lock(&self.applied)) {

@@ -2,7 +2,7 @@
 //! temporary SQLite file. All functions block.
 //!
 //! Only copies, comparisons, clears and patches need the file. It holds secrets, so only its owner may read it, and it
-//! has no name: the space is free again when the process ends, even after a crash.
+//! is unlinked at once: its space is freed when the process ends, even after a crash.
 
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::lock;
 use super::reader::{self, Reader};
-use super::state::{Place, TableId};
-use super::topic::{Known, Topic};
+use super::state::{LogPosition, TableId};
+use super::topic::{Metadata, Topic};
 use crate::error::{Error, Result};
 use crate::model::Table;
 
@@ -36,8 +36,9 @@ pub(super) struct Index {
     /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
     folder: PathBuf,
     rows: Mutex<Option<Rows>>,
-    /// The end of each partition after this process's last commit. Readers see a commit a moment after its answer.
-    written: Mutex<Vec<Place>>,
+    /// The end of each partition after this process's last commit. Readers see a commit only shortly after Kafka has
+    /// acknowledged it.
+    written: Mutex<Vec<LogPosition>>,
 }
 
 /// The file, and the reader that fills it.
@@ -46,13 +47,13 @@ pub(super) struct Rows {
     file: Connection,
     /// `None` while the topic does not exist.
     reader: Option<Reader>,
-    known: Known,
+    known: Metadata,
     /// When the file was last used; `None` if it is kept for good.
     used: Option<Instant>,
 }
 
 /// A row without its key: the id of its table, the table, and the body.
-pub(super) type Found = (TableId, Arc<Table>, Vec<u8>);
+pub(super) type IndexedRow = (TableId, Arc<Table>, Vec<u8>);
 
 impl Index {
     pub(super) fn new(topic: &Arc<Topic>, partitions: impl Iterator<Item = u16>, folder: PathBuf) -> Self {
@@ -66,7 +67,7 @@ impl Index {
     }
 
     /// Makes later reads wait for the records up to `ends`, which this process has committed.
-    pub(super) fn expect(&self, ends: &[Place]) {
+    pub(super) fn expect(&self, ends: &[LogPosition]) {
         ends.clone_into(&mut lock(&self.written));
     }
 
@@ -74,8 +75,8 @@ impl Index {
     pub(super) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
         let mut slot = lock(&self.rows);
         let known = self.topic.read()?;
-        let lineage = |known: &Known| known.state.as_ref().map(|state| state.lineage.clone());
-        // After an error the file is dropped, because it may lack a part of what the reader has read.
+        let lineage = |known: &Metadata| known.state.as_ref().map(|state| state.lineage.clone());
+        // After an error the file is dropped, because it may lack records that the reader has already consumed.
         let mut rows = match slot.take().filter(|rows| lineage(&rows.known) == lineage(&known)) {
             Some(rows) => Rows { known, used: rows.used.map(|_| Instant::now()), ..rows },
             None => {
@@ -111,7 +112,7 @@ fn fault(error: rusqlite::Error) -> Error {
 }
 
 impl Rows {
-    fn catch_up(&mut self, partitions: &[i32], written: &[Place]) -> Result<()> {
+    fn catch_up(&mut self, partitions: &[i32], written: &[LogPosition]) -> Result<()> {
         let Self { topic, file, reader, known, .. } = self;
         let (cluster, name) = (&topic.cluster, &topic.options.topic);
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
@@ -121,7 +122,7 @@ impl Rows {
         let Some(reader) = reader else { return Ok(()) };
         let mut targets = Vec::new();
         for &partition in partitions {
-            // The brokers may show the state of a transaction a moment before its records, or after them.
+            // A transaction's state and its changes become visible at slightly different times, in either order.
             let recorded = known.state.as_ref().and_then(|state| state.ends.get(partition as usize));
             let ends = recorded.into_iter().chain(written.get(partition as usize)).map(|end| end.offset);
             targets.push((partition, ends.fold(cluster.offsets(name, partition)?.1, i64::max)));
@@ -131,7 +132,7 @@ impl Rows {
         let mut delete = change.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
         reader.read_to(&targets, |record| {
             let Some(header) = reader::header(record)? else {
-                let taken = || Error::config("another program has written it; capture into a topic of its own");
+                let taken = || Error::config("another program has written it; capture into an unused topic");
                 return if known.state.is_some() { Ok(()) } else { Err(taken()) };
             };
             let table = topic.table(known, header.table)?;
@@ -151,7 +152,7 @@ impl Rows {
     }
 
     /// Returns the row of `key` in the table `name`.
-    pub(super) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Found>> {
+    pub(super) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<IndexedRow>> {
         let mut query =
             self.file.prepare_cached("select id, body from rows where name = ?1 and key = ?2").map_err(fault)?;
         let found = query.query_row(params![name, key], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
@@ -165,7 +166,7 @@ impl Rows {
         &mut self,
         name: &str,
         after: Option<&[u8]>,
-        mut each: impl FnMut(&[u8], Found) -> Result<bool>,
+        mut each: impl FnMut(&[u8], IndexedRow) -> Result<bool>,
     ) -> Result<bool> {
         // The key with a zero byte at its end is the next possible key.
         let from = after.map(|after| [after, &[0]].concat()).unwrap_or_default();

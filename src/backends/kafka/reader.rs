@@ -1,7 +1,7 @@
 //! Reads the committed records of some partitions, and knows when it has passed an offset.
 //!
-//! The offset of the last record cannot tell that. The offsets after it may belong to the markers of transactions, or
-//! to records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
+//! The offset of the last record is not enough for that. Later offsets may belong to the markers of transactions, or to
+//! records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
 //! partition". That event proves only that the reader has passed the end which the partition had when the consumer
 //! opened. If that is not enough, the reader opens a new consumer.
 
@@ -23,11 +23,11 @@ use super::topic::Cluster;
 use crate::error::{Error, Result};
 
 /// How long one step of [`Reader::read_to`] waits for a record.
-const STEP: Duration = Duration::from_millis(2);
-/// How long the reader stays at the end of a partition, before it opens a new consumer to pass an offset.
-const DOUBT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_millis(2);
+/// How long the reader stays at the end of a partition, short of its target, before it opens a new consumer.
+const REOPEN_AFTER: Duration = Duration::from_secs(1);
 /// LIMIT: how long the reader waits for a record that must exist.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A partition, and an offset in it.
 pub(super) type Target = (i32, i64);
@@ -35,7 +35,7 @@ pub(super) type Target = (i32, i64);
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The reader has passed on a record.
+    /// The reader has delivered a record to the callback.
     Record,
     /// No record has arrived, and the reader has passed all targets.
     Passed,
@@ -47,7 +47,7 @@ struct Cursor {
     /// The reader has passed all earlier offsets.
     next: i64,
     /// The end of the partition when the consumer opened.
-    opened: i64,
+    end_at_open: i64,
     is_at_end: bool,
 }
 
@@ -58,8 +58,8 @@ pub(super) struct Reader {
     prefetch: usize,
     consumer: BaseConsumer<Context>,
     cursors: BTreeMap<i32, Cursor>,
-    /// Since when the reader has got no record, although it has not passed its targets.
-    waits: Option<Instant>,
+    /// When the reader began to wait for a record that it needs to reach its targets.
+    waiting_since: Option<Instant>,
 }
 
 impl Reader {
@@ -68,9 +68,9 @@ impl Reader {
     pub(super) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
         let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for &(partition, next) in from {
-            let (first, opened) = cluster.offsets(topic, partition)?;
+            let (first, end_at_open) = cluster.offsets(topic, partition)?;
             let next = next.max(first);
-            cursors.insert(partition, Cursor { next, opened, is_at_end: false });
+            cursors.insert(partition, Cursor { next, end_at_open, is_at_end: false });
             list.add_partition_offset(topic, partition, Offset::Offset(next))
                 .map_err(|_| Error::bug("set an offset"))?;
         }
@@ -86,7 +86,14 @@ impl Reader {
         ];
         let consumer = cluster.connection.consumer(&cluster.group(), &properties, Context::default())?;
         consumer.assign(&list).map_err(|error| consumer.context().fault(&cluster.attempt("read", topic), &error))?;
-        Ok(Self { cluster: Arc::clone(cluster), topic: topic.to_owned(), prefetch, consumer, cursors, waits: None })
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            topic: topic.to_owned(),
+            prefetch,
+            consumer,
+            cursors,
+            waiting_since: None,
+        })
     }
 
     /// Returns whether the reader has passed all offsets before the `targets`.
@@ -101,7 +108,7 @@ impl Reader {
         mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
     ) -> Result<()> {
         while !self.has_passed(targets) {
-            self.step(STEP, targets, &mut each)?;
+            self.step(POLL_TIMEOUT, targets, &mut each)?;
         }
         Ok(())
     }
@@ -109,7 +116,7 @@ impl Reader {
     /// Passes the next record to `each`, if one arrives within `wait`. The offsets before `targets` must be committed.
     ///
     /// # Errors
-    /// Those of `each`, with the record's offset. Transient, if the reader cannot get to a target.
+    /// Any error of `each`, with the record's offset. Transient, if the reader cannot get to a target.
     pub(super) fn step(
         &mut self,
         wait: Duration,
@@ -124,12 +131,12 @@ impl Reader {
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
                     (cursor.next, cursor.is_at_end) = (offset + 1, false);
                 }
-                self.waits = None;
+                self.waiting_since = None;
                 return Ok(Step::Record);
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => {
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
-                    (cursor.next, cursor.is_at_end) = (cursor.next.max(cursor.opened), true);
+                    (cursor.next, cursor.is_at_end) = (cursor.next.max(cursor.end_at_open), true);
                 }
             }
             Some(Err(error))
@@ -155,21 +162,22 @@ impl Reader {
             }
         }
         if self.has_passed(targets) {
-            self.waits = None;
+            self.waiting_since = None;
             return Ok(Step::Passed);
         }
-        let since = *self.waits.get_or_insert_with(Instant::now);
-        if since.elapsed() > PATIENCE {
-            self.waits = None;
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        if since.elapsed() > RECORD_TIMEOUT {
+            self.waiting_since = None;
             let attempt = self.cluster.attempt("read", &self.topic);
-            return Err(Error::transient(format!("{attempt}: committed records do not arrive")));
+            return Err(Error::transient(format!("{attempt}: timed out waiting for committed records")));
         }
         let is_stuck = |(partition, offset): &Target| {
             self.cursors.get(partition).is_some_and(|at| at.is_at_end && at.next < *offset)
         };
-        if since.elapsed() > DOUBT && targets.iter().any(is_stuck) {
+        if since.elapsed() > REOPEN_AFTER && targets.iter().any(is_stuck) {
             let from: Vec<_> = self.cursors.iter().map(|(partition, at)| (*partition, at.next)).collect();
-            *self = Self { waits: Some(since), ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)? };
+            *self =
+                Self { waiting_since: Some(since), ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)? };
         }
         Ok(Step::Waiting)
     }

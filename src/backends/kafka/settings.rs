@@ -20,7 +20,7 @@ const MAX_PARTITIONS: i64 = 64;
 /// LIMIT: characters in the name of a topic. Kafka allows 249, and `.driftless` takes ten.
 const MAX_TOPIC: usize = 239;
 
-/// The settings of one side. Siblings share the topic, and with it their connections.
+/// The settings of one side. The settings of all slices share one [`Topic`] and its connections.
 #[derive(Debug)]
 pub(super) struct KafkaSettings {
     pub(super) topic: Arc<Topic>,
@@ -89,7 +89,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         let key = if keys.says("tls_cert_file") { "tls_cert_file" } else { "tls_key_file" };
         return Err(keys.wrong(key, "works only as a pair: set both `tls_cert_file` and `tls_key_file`"));
     }
-    let insecure = keys.truth("insecure")?.unwrap_or(false);
+    let insecure = keys.boolean("insecure")?.unwrap_or(false);
     if insecure && !properties.is_empty() {
         return Err(keys.wrong("insecure", "turns TLS off, so the `tls_` keys have no effect; remove one or the other"));
     }

@@ -1,18 +1,18 @@
 //! The control side of the capture: claims a topic, and reads and removes the stream's record.
 //!
 //! All captures of a topic have the same `transactional.id`. When a new producer takes it, Kafka ends the open
-//! transaction of the previous one, and refuses all its later ones. That is the fence.
+//! transaction of the previous producer, and refuses its later transactions. This fences the previous owner.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
-use super::admin::{self, Admin, Found};
-use super::client::PATIENCE;
+use super::admin::{self, Admin, TopicConfig};
+use super::client::REQUEST_TIMEOUT;
 use super::index::Index;
 use super::lock;
-use super::state::{self, Place, State, Stream, TableId};
+use super::state::{self, LogPosition, State, Stream, TableId};
 use super::topic::Topic;
 use super::writer::{KafkaWriter, Lane, Transactions};
 use crate::convert::columns::Columns;
@@ -75,8 +75,8 @@ impl KafkaSink {
         self.topic.run(move |_| work(&sink, runtime))
     }
 
-    /// Fails unless `claim` may take the topic. Returns the topic's settings, if it exists. Disturbs no owner.
-    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<Found>> {
+    /// Fails unless `claim` may take the topic. Returns the topic's settings, if it exists. Does not fence the owner.
+    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<TopicConfig>> {
         let state = self.topic.read()?.state;
         if let Some(state) = &state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
@@ -93,7 +93,7 @@ impl KafkaSink {
             }
         }
         let record = state.as_ref().map(|state| state.record(&claim.stream)).transpose()?.flatten();
-        // A claim of this process whose answer was lost may have become visible only now.
+        // An earlier claim of this process may have lost its response, and become visible only now.
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
         let claim = Claim { seen: own.map(|lane| lane.epoch).or(claim.seen), ..claim.clone() };
         Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
@@ -110,7 +110,7 @@ impl KafkaSink {
         let before = state.record(&claim.stream)?;
         let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
         lane.epoch += 1;
-        if self.renew(&mut state)? && !lane.checkpoint.is_empty() {
+        if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
             lane.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
         }
         state.stream = Some(Stream {
@@ -125,26 +125,27 @@ impl KafkaSink {
         state.advance(lane.number, &lane.checkpoint);
         transactions.write_state(&state)?;
         self.index.expect(&state.ends);
-        self.until_visible(&claim.stream, lane.epoch)?;
+        self.wait_until_visible(&claim.stream, lane.epoch)?;
         let writer = Lane::new(self.clone(), transactions, state, lane.clone());
         Ok((lane, Box::new(KafkaWriter::new(writer))))
     }
 
-    /// Waits until readers see the claim with this epoch. Otherwise the next session could take it for another's.
-    fn until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
+    /// Waits until readers see the claim with this epoch. Otherwise the next session could mistake it for the claim of
+    /// another process.
+    fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < REQUEST_TIMEOUT {
             let record = self.topic.read()?.state.map(|state| state.record(stream)).transpose()?.flatten();
             if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        Err(Error::transient(format!("{}: the claim does not become visible", self.topic.attempt("claim"))))
+        Err(Error::transient(format!("{}: readers do not see the new claim yet", self.topic.attempt("claim"))))
     }
 
-    /// Begins a new lineage if `state` is new, or if the topic has lost records. Returns whether it did.
-    fn renew(&self, state: &mut State) -> Result<bool> {
+    /// Begins a new lineage if `state` is new, or if the topic has lost records. Returns whether it began one.
+    fn renew_lineage(&self, state: &mut State) -> Result<bool> {
         let options = &self.topic.options;
         let offsets =
             (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
@@ -162,8 +163,10 @@ impl KafkaSink {
             return Ok(false);
         }
         let sequence = |index: usize| state.ends.get(index).map_or(0, |end| end.sequence);
-        let ends =
-            offsets.iter().enumerate().map(|(index, (_, next))| Place { sequence: sequence(index), offset: *next });
+        let ends = offsets
+            .iter()
+            .enumerate()
+            .map(|(index, (_, next))| LogPosition { sequence: sequence(index), offset: *next });
         state.ends = ends.collect();
         (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
         Ok(true)
@@ -189,7 +192,7 @@ impl KafkaSink {
 }
 
 impl Sink for KafkaSink {
-    // A commit takes seconds at most, unless the brokers are down. Then no standby can read the record either.
+    // No heartbeats: a commit takes seconds, unless the brokers are down. Then a standby cannot take over either.
     crate::without!(attach_source, beat, settle);
 
     fn limits(&self) -> Limits {
@@ -208,7 +211,7 @@ impl Sink for KafkaSink {
         self.run(move |sink, runtime| sink.take(&claim, runtime))
     }
 
-    /// The next commit records the tables.
+    /// Only remembers the tables. The next commit writes them to the topic's state.
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
         // The list is also empty while the source does not answer.
         if self.catalog.layout == Layout::Raw && !tables.is_empty() {

@@ -15,15 +15,15 @@ use tokio::sync::mpsc;
 use super::format::Effect;
 use super::index::Index;
 use super::reader::{self, Reader, Step};
-use super::state::{Place, State, TableId};
-use super::topic::{Known, Topic};
+use super::state::{LogPosition, State, TableId};
+use super::topic::{Metadata, Topic};
 use super::{admin, client, lock, store};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// How long the tail waits for a record before it checks whether it is still wanted.
+/// How long the tail waits for a record before it checks whether the engine has dropped it.
 const IDLE: Duration = Duration::from_millis(100);
 /// LIMIT: changes in a batch. Each has a mark, which the batch's size in bytes does not count.
 const CHANGES: usize = 4_096;
@@ -60,14 +60,14 @@ impl Partition {
         Ok(state)
     }
 
-    /// Reads the capture's state, and fails unless the partition has every row. A copy from a part of the rows would
-    /// remove the others from the destination.
-    pub(super) fn whole(&self) -> Result<Arc<State>> {
+    /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
+    /// remove the missing rows from the destination.
+    pub(super) fn complete_state(&self) -> Result<Arc<State>> {
         let state = self.state()?;
         self.refuse_incomplete(&state).map(|()| state)
     }
 
-    /// Fails unless the partition has every row in `state`.
+    /// Fails if the capture is still copying, or if the partition has lost records.
     pub(super) fn refuse_incomplete(&self, state: &State) -> Result<()> {
         let topic = &self.topic;
         let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
@@ -105,7 +105,7 @@ impl Source for KafkaSource {
 
     fn pin(&self) -> Fut<'_, Checkpoint> {
         let partition = Arc::clone(&self.partition);
-        client::blocking(move || Ok(partition.end(&*partition.whole()?)))
+        client::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
@@ -131,11 +131,11 @@ impl Source for KafkaSource {
 struct Follower {
     partition: Arc<Partition>,
     id: PartitionId,
-    known: Known,
+    known: Metadata,
     /// The names of the tables that the destination is prepared for.
     prepared: HashSet<String>,
-    /// The place after the last record that was read.
-    place: Place,
+    /// The point after the last record that was read.
+    log_position: LogPosition,
     /// The position after the last batch.
     sent: Position,
     /// How many of the next changes the destination already has.
@@ -152,14 +152,18 @@ impl Follower {
         let (topic, state) = (&partition.topic, partition.state()?);
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
-        let place = Place::of(&sent).ok_or_else(|| replaced(topic))?;
+        let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
         let mut known = topic.known();
         let prepared = store::tables(topic, &mut known)?.iter().map(|table| table.name.clone()).collect();
-        let reader =
-            Reader::open(&topic.cluster, &topic.options.topic, &[(partition.index.into(), place.offset)], prefetch)?;
+        let reader = Reader::open(
+            &topic.cluster,
+            &topic.options.topic,
+            &[(partition.index.into(), log_position.offset)],
+            prefetch,
+        )?;
         let (skip, scratch) = (sent.ordinal(), Vec::new());
         Ok((
-            Self { partition, id, known, prepared, place, sent, skip, table: None, scratch, has_warned: false },
+            Self { partition, id, known, prepared, log_position, sent, skip, table: None, scratch, has_warned: false },
             reader,
         ))
     }
@@ -191,7 +195,7 @@ impl Follower {
         }
     }
 
-    /// Waits a moment for a record, and adds it to `batch`. Fails if the state names records that do not exist.
+    /// Waits a moment for a record, and adds it to `batch`. Fails if records that the capture's state counts are gone.
     fn wait(&mut self, reader: &mut Reader, batch: &mut Batch) -> Result<()> {
         let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
         // The engine asks for the head every second, which keeps this state fresh.
@@ -200,7 +204,7 @@ impl Follower {
             return Err(replaced(&topic));
         }
         let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
-        let target = end.filter(|end| end.sequence > self.place.sequence).map(|end| (index.into(), end.offset));
+        let target = end.filter(|end| end.sequence > self.log_position.sequence).map(|end| (index.into(), end.offset));
         match reader.step(IDLE, target.as_slice(), |record| self.add(record, batch))? {
             Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
             _ => Ok(()),
@@ -211,16 +215,16 @@ impl Follower {
         let Some(header) = reader::header(record)? else {
             if !std::mem::replace(&mut self.has_warned, true) {
                 let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
-                let what = "skipping records of another program; take away its permission to write to the topic";
+                let what = "skipping records of another program; revoke its permission to write to the topic";
                 tracing::warn!(topic, partition, offset, "{what}");
             }
             return Ok(());
         };
-        if header.sequence != self.place.sequence + 1 {
+        if header.sequence != self.log_position.sequence + 1 {
             return Err(self.removed());
         }
         if header.effect == Effect::Tombstone {
-            // The record before it has deleted the key.
+            // Skip the tombstone: the previous record has already deleted the key.
         } else if self.skip > 0 {
             self.skip -= 1;
         } else {
@@ -230,9 +234,9 @@ impl Follower {
                 None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
             }
         }
-        self.place = Place { sequence: header.sequence, offset: record.offset() + 1 };
+        self.log_position = LogPosition { sequence: header.sequence, offset: record.offset() + 1 };
         if self.skip == 0 {
-            batch.mark(self.place.position());
+            batch.mark(self.log_position.position());
         }
         Ok(())
     }
@@ -250,7 +254,7 @@ impl Follower {
     }
 
     fn removed(&self) -> Error {
-        let next = self.place.sequence + 1;
+        let next = self.log_position.sequence + 1;
         Error::position_lost(format!("Kafka has removed change {next} of the partition before driftless applied it"))
     }
 }
@@ -282,9 +286,9 @@ impl Tail for KafkaTail {
 
     /// Passes the offset to the consumer group, for tools that show a group's lag. driftless never reads it back.
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
-        let place = upto.iter().find_map(|(_, position)| Place::of(position));
-        if let (Some(group), Some(place)) = (&*lock(&self.partition.topic.group), place) {
-            group.applied(self.partition.index, place.offset);
+        let log_position = upto.iter().find_map(|(_, position)| LogPosition::of(position));
+        if let (Some(group), Some(log_position)) = (&*lock(&self.partition.topic.group), log_position) {
+            group.applied(self.partition.index, log_position.offset);
         }
         Box::pin(async { Ok(()) })
     }

@@ -1,7 +1,7 @@
 //! The capture's state, which every transaction writes into `<topic>.driftless`, and the positions of a topic. Pure.
 //!
-//! The capture numbers the records of each partition without holes. Offsets cannot do that, because transactions leave
-//! holes in them. So a reader that misses a number knows that compaction or retention has removed a record.
+//! The capture numbers the records of each partition consecutively. So if a number is missing, a reader knows that
+//! compaction or retention has removed a record. Offsets cannot show that, because transactions skip offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,39 +19,39 @@ use crate::model::{
 
 /// The key of the record that holds the [`State`].
 pub(super) const STATE: &str = "state";
-/// The beginning of the key of a record that holds a table. The table's id follows.
+/// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(super) const TABLE: &str = "table/";
 
-/// LIMIT: microseconds. A running capture renews [`State::complete`] every three seconds. After this time it counts as
-/// silent. A smaller limit would turn a small difference between two clocks into lag.
+/// LIMIT: microseconds. A running capture renews [`State::complete`] every three seconds. If that time is older than
+/// this limit, its age counts as lag. A smaller limit would turn a small difference between two clocks into lag.
 const SILENT: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
 pub(super) type TableId = u64;
 
-/// A place in a partition.
+/// A point between two records of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
-    /// Number of the last record before this place; 0 if there is none.
+pub(super) struct LogPosition {
+    /// Number of the last record before this point; 0 if there is none.
     pub(super) sequence: u64,
     /// The offset after that record.
     pub(super) offset: i64,
 }
 
-impl Place {
-    /// Returns the position of this place.
+impl LogPosition {
+    /// Encodes this point as a [`Position`].
     pub(super) fn position(self) -> Position {
         Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
     }
 
-    /// Returns the place at the boundary of `position`; `None` if no topic has such a position.
+    /// Decodes the boundary of `position`; `None` if it is not a position of a topic.
     pub(super) fn of(position: &Position) -> Option<Self> {
         let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
         Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
     }
 }
 
-/// What the capture has written, and which process may continue.
+/// The capture's state: what it has written, and which process owns the topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct State {
@@ -61,11 +61,12 @@ pub(super) struct State {
     pub(super) identity: String,
     /// Changes when the topic has lost records, so that all appliers resync.
     pub(super) lineage: String,
-    /// `teleport`, or `raw` and the backend of the bodies.
+    /// What the records hold: `teleport`, or `raw <backend>`.
     pub(super) contents: String,
     /// The end of each partition.
-    pub(super) ends: Vec<Place>,
-    /// The first offset of each partition when the lineage began. A higher one means that records were deleted.
+    pub(super) ends: Vec<LogPosition>,
+    /// The first offset of each partition when the lineage began. A higher first offset means that records were
+    /// deleted.
     pub(super) starts: Vec<i64>,
     /// The id of each raw table that the capture covers, by its name.
     pub(super) tables: BTreeMap<String, TableId>,
@@ -107,7 +108,7 @@ impl State {
         if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
     }
 
-    /// Returns the record of `stream`; `None` if another stream or none writes the topic.
+    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
     pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
         let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
         let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
@@ -181,12 +182,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_sort_like_places() {
+    fn positions_sort_in_the_order_of_the_partition() {
         let places = [(0, 0), (9, 20), (10, 21), (10_000_000_000, 30_000_000_000)];
-        let places = places.map(|(sequence, offset)| Place { sequence, offset });
-        assert!(places.map(Place::position).is_sorted());
-        assert_eq!(places.map(|place| Place::of(&place.position().plus(3))), places.map(Some));
-        assert_eq!(Place::of(&Position::Start), None);
+        let places = places.map(|(sequence, offset)| LogPosition { sequence, offset });
+        assert!(places.map(LogPosition::position).is_sorted());
+        assert_eq!(places.map(|place| LogPosition::of(&place.position().plus(3))), places.map(Some));
+        assert_eq!(LogPosition::of(&Position::Start), None);
     }
 
     #[test]

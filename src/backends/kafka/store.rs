@@ -9,16 +9,16 @@ use super::index::Index;
 use super::sink::Catalog;
 use super::source::Partition;
 use super::state::TableId;
-use super::topic::{Known, Topic};
+use super::topic::{Metadata, Topic};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Layout, Op, Position, Table};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// The end of the name of a range. Each table is one range, because one file holds all rows.
-const WHOLE: &str = "..";
+/// The suffix of a range's name. Each table is one range, because one file holds all rows.
+const RANGE_SUFFIX: &str = "..";
 
-/// Who reads the rows.
+/// Which end of the topic reads the rows.
 #[derive(Clone)]
 pub(super) enum Role {
     /// An applier, which reads one partition.
@@ -35,7 +35,7 @@ pub(super) struct KafkaStore {
 }
 
 /// Returns the tables that the capture covers.
-pub(super) fn tables(topic: &Topic, known: &mut Known) -> Result<Vec<Arc<Table>>> {
+pub(super) fn tables(topic: &Topic, known: &mut Metadata) -> Result<Vec<Arc<Table>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &known.state) {
         (Layout::Teleport, _) => vec![0],
         (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
@@ -56,13 +56,13 @@ impl Role {
         }
     }
 
-    /// Fails for an applier unless the topic has every row. A resync would remove the missing ones from the
+    /// Fails for an applier unless the topic has every row. Otherwise a resync would remove the missing rows from the
     /// destination.
     fn refuse_incomplete(&self) -> Result<()> {
-        if let Self::Applier(partition) = self { partition.whole().map(drop) } else { Ok(()) }
+        if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
     }
 
-    /// Fails for an applier, which has met a row from before or after a change of `table`.
+    /// Handles a row whose columns differ from those of `table`: fails for an applier, and succeeds for the capture.
     fn refuse_other_shape(&self, table: &Table) -> Result<()> {
         if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
     }
@@ -100,7 +100,7 @@ impl Store for KafkaStore {
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async {
-            let range = |table: Arc<Table>| Range { name: format!("{}{WHOLE}", table.name), table };
+            let range = |table: Arc<Table>| Range { name: format!("{}{RANGE_SUFFIX}", table.name), table };
             Ok(self.tables().await?.into_iter().map(range).collect())
         })
     }
@@ -140,7 +140,8 @@ impl Store for KafkaStore {
         })
     }
 
-    /// For the capture, a row from before a change of its table counts as missing. So a resync writes it again.
+    /// For the capture, a row that was written before its table was altered counts as missing. So a resync writes it
+    /// again.
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
         let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
@@ -165,8 +166,8 @@ impl Store for KafkaStore {
     }
 }
 
-/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must know those of all
-/// partitions, to tell them from the heartbeats of a cluster that runs on its destination.
+/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier needs the heartbeats of
+/// all partitions, to distinguish them from those of a cluster that runs on its destination.
 pub(super) struct Heartbeats(pub(super) Arc<Topic>);
 
 impl Heartbeats {
@@ -191,7 +192,7 @@ impl Store for Heartbeats {
     }
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
-        Box::pin(async { Ok(vec![self.range(WHOLE).await?]) })
+        Box::pin(async { Ok(vec![self.range(RANGE_SUFFIX).await?]) })
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {

@@ -1,4 +1,4 @@
-//! A topic and its cluster, as all streams of a pipeline share them. Reads the newest state of the capture.
+//! A topic and its cluster, which all streams of a pipeline share. Reads the newest state of the capture.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -8,7 +8,7 @@ use rdkafka::Message as _;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::client::{self, Connection, Context, PATIENCE};
+use super::client::{self, Connection, Context, REQUEST_TIMEOUT};
 use super::format::Format;
 use super::group::Group;
 use super::lock;
@@ -18,9 +18,8 @@ use crate::error::{Error, Fault, Result};
 use crate::model::{Layout, Table};
 use crate::source::Fut;
 
-/// How long a failed read of the state also answers later requests. Otherwise each stream would wait for its own
-/// timeout.
-const FAILED_FOR: Duration = Duration::from_secs(1);
+/// How long the error of a failed read of the state is cached. Otherwise each stream would wait for its own timeout.
+const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// The settings of a topic.
 #[derive(Debug)]
@@ -29,19 +28,19 @@ pub(super) struct Options {
     pub(super) topic: String,
     pub(super) layout: Layout,
     pub(super) partitions: u16,
-    /// `None`: three, or as many as there are brokers.
+    /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
     pub(super) replication_factor: Option<i32>,
     pub(super) format: Format,
     pub(super) compression: &'static str,
-    /// `None`: a name made from the topic, the pipeline and its destination.
+    /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
     pub(super) group: Option<String>,
 }
 
 /// Asks the brokers about topics. All methods block.
 pub(super) struct Cluster {
     pub(super) connection: Connection,
-    /// The name of the consumer group, and the client that asks. That client reads no records, because a question would
-    /// have to wait behind its request for them.
+    /// The name of the consumer group, and the client for metadata requests. That client reads no records, because a
+    /// metadata request would wait behind a fetch.
     probe: OnceLock<(String, BaseConsumer<Context>)>,
 }
 
@@ -59,7 +58,7 @@ impl Cluster {
     fn ask<T>(&self, topic: &str, ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>) -> Result<T> {
         let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("ask Kafka: the topic was not opened"))?;
         let answer = ask(probe);
-        // Take the events that have arrived. They may tell why the question failed.
+        // Drain the client's events. They may say why the request failed.
         let wait = Duration::from_millis(if answer.is_ok() { 0 } else { 20 });
         while probe.poll(wait).is_some() {}
         if answer.is_ok() {
@@ -70,7 +69,7 @@ impl Cluster {
 
     /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
     pub(super) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
-        let metadata = self.ask(topic, |probe| probe.fetch_metadata(Some(topic), PATIENCE))?;
+        let metadata = self.ask(topic, |probe| probe.fetch_metadata(Some(topic), REQUEST_TIMEOUT))?;
         let found = metadata.topics().first();
         match found.and_then(|found| found.error()).map(Code::from) {
             None => Ok((metadata.brokers().len(), found.map(|found| found.partitions().len()))),
@@ -81,13 +80,13 @@ impl Cluster {
 
     /// Returns the first offset of a partition, and the offset before which all transactions have ended.
     pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
-        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, PATIENCE))
+        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, REQUEST_TIMEOUT))
     }
 }
 
-/// What `<topic>.driftless` holds.
+/// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
 #[derive(Clone, Default)]
-pub(super) struct Known {
+pub(super) struct Metadata {
     /// `None` if no capture has claimed the topic.
     pub(super) state: Option<Arc<State>>,
     /// All raw tables that records of the topic may belong to.
@@ -97,19 +96,19 @@ pub(super) struct Known {
 #[derive(Default)]
 struct StateReader {
     reader: Option<Reader>,
-    known: Known,
-    /// Until when the result of the last read answers a request, and the read's error if it failed.
+    known: Metadata,
+    /// The last read: requests made up to this time reuse its result. Also holds its error if it failed.
     last: Option<(Instant, Option<(Fault, String)>)>,
 }
 
-/// A topic.
+/// A topic, with its clients and the cached state of its capture.
 pub(super) struct Topic {
     pub(super) options: Options,
     pub(super) cluster: Arc<Cluster>,
     /// This process's membership in the consumer group, once a stream has joined.
     pub(super) group: Mutex<Option<Arc<Group>>>,
     reading: Mutex<StateReader>,
-    known: Mutex<Known>,
+    known: Mutex<Metadata>,
 }
 
 impl std::fmt::Debug for Topic {
@@ -119,13 +118,13 @@ impl std::fmt::Debug for Topic {
 }
 
 impl Topic {
-    /// Creates the topic. Connects to nothing.
+    /// Creates the handle of a topic. Connects to nothing.
     pub(super) fn new(options: Options) -> Self {
         let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
         Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), known: Mutex::default() }
     }
 
-    /// Creates the client, which connects at the first question. `pipeline` names the pipeline and its destination.
+    /// Creates the client, which connects at the first request. `pipeline` names the pipeline and its destination.
     ///
     /// # Errors
     /// Config, for example if a certificate cannot be read.
@@ -151,7 +150,7 @@ impl Topic {
     }
 
     /// Returns the result of the last successful [`Topic::read`].
-    pub(super) fn known(&self) -> Known {
+    pub(super) fn known(&self) -> Metadata {
         lock(&self.known).clone()
     }
 
@@ -165,7 +164,7 @@ impl Topic {
     }
 
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
-    pub(super) fn read(&self) -> Result<Known> {
+    pub(super) fn read(&self) -> Result<Metadata> {
         let asked = Instant::now();
         let mut reading = lock(&self.reading);
         if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
@@ -177,7 +176,7 @@ impl Topic {
                 }
                 Err(error) => {
                     reading.reader = None;
-                    (Instant::now() + FAILED_FOR, Some((error.fault(), error.to_string())))
+                    (Instant::now() + ERROR_TTL, Some((error.fault(), error.to_string())))
                 }
             });
         }
@@ -191,7 +190,7 @@ impl Topic {
         let name = self.state_topic();
         let StateReader { reader: open, known, .. } = reading;
         if open.is_none() {
-            *known = Known::default();
+            *known = Metadata::default();
             if self.cluster.describe(&name)?.1.is_none() {
                 return Ok(());
             }
@@ -221,7 +220,7 @@ impl Topic {
     }
 
     /// Returns the table with this id. Reads the state again if the table is new. Blocks.
-    pub(super) fn table(&self, known: &mut Known, id: TableId) -> Result<Arc<Table>> {
+    pub(super) fn table(&self, known: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
         static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
         if id == 0 {
             return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));
@@ -229,7 +228,7 @@ impl Topic {
         if !known.tables.contains_key(&id) {
             *known = self.read()?;
         }
-        // The brokers may show the records of a transaction a moment before its state.
-        known.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not described its table"))
+        // A transaction's changes may become visible shortly before its state.
+        known.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not recorded its table yet"))
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use hashbrown::HashMap;
 
 use crate::backends::memory::faults::lock;
-use crate::backends::memory::world::{place, transaction};
+use crate::backends::memory::world::{position_after, transaction};
 use crate::error::Error;
 use crate::model::{
     Batch, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, Position, Steps, StreamId, StreamRecord, Table,
@@ -37,8 +37,8 @@ impl Flood {
         assert!(keys > 0 && body >= 8 && per_transaction > 0, "a flood needs keys, puts and bodies of 8 bytes or more");
         let key = |n: usize| {
             let mut key = *b"/flood/000000000";
-            // An odd multiplier gives each `n` a different value, in a scattered order. Sorted keys would flatter trees
-            // and caches.
+            // An odd multiplier gives each `n` a different value, in a scattered order. Sorted keys would make trees
+            // and caches look too fast.
             let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             for (i, byte) in key[7..].iter_mut().enumerate() {
                 *byte = b'a' + ((scattered >> (i * 4)) & 15) as u8;
@@ -57,7 +57,7 @@ impl Source for Flood {
     crate::without!(repin, kept, keep, concern, strained);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(async { Ok([(Self::partition(), place(self.total))].into_iter().collect()) })
+        Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
     }
 
     fn pin(&self) -> Fut<'_, Checkpoint> {
@@ -66,8 +66,8 @@ impl Source for Flood {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
-            let given = transaction(from.get(&Self::partition()))?;
-            let tail = FloodTail { flood: self.clone(), pool: pool.clone(), given, table: Arc::default() };
+            let delivered = transaction(from.get(&Self::partition()))?;
+            let tail = FloodTail { flood: self.clone(), pool: pool.clone(), delivered, table: Arc::default() };
             Ok(Box::new(tail) as Box<dyn Tail>)
         })
     }
@@ -76,25 +76,25 @@ impl Source for Flood {
 struct FloodTail {
     flood: Flood,
     pool: Pool,
-    given: u64,
+    delivered: u64,
     table: Arc<Table>,
 }
 
 impl FloodTail {
     fn fill(&mut self, batch: &mut Batch) {
-        let base = if self.given == 0 { Position::Start } else { place(self.given) };
+        let base = if self.delivered == 0 { Position::Start } else { position_after(self.delivered) };
         batch.begin(&Flood::partition(), base, Steps::Ordinal);
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
-        while batch.bytes() < full && self.given < self.flood.total {
-            let left = self.flood.total - self.given;
+        while batch.bytes() < full && self.delivered < self.flood.total {
+            let left = self.flood.total - self.delivered;
             let transaction = left.min(self.flood.per_transaction as u64);
-            for n in self.given..self.given + transaction {
+            for n in self.delivered..self.delivered + transaction {
                 let key = &self.flood.keys[(n % self.flood.keys.len() as u64) as usize];
                 batch.push(Op::Put, false, table, key, &self.flood.body, n as i64);
             }
-            self.given += transaction;
-            batch.mark(place(self.given));
+            self.delivered += transaction;
+            batch.mark(position_after(self.delivered));
         }
     }
 }
@@ -102,7 +102,7 @@ impl FloodTail {
 impl Tail for FloodTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async move {
-            if self.given >= self.flood.total {
+            if self.delivered >= self.flood.total {
                 std::future::pending::<()>().await;
             }
             let mut batch = self.pool.take().await;
@@ -116,7 +116,7 @@ impl Tail for FloodTail {
     }
 }
 
-/// An empty store: all rows of a flood come from its tail.
+/// An empty store: this source delivers all rows through its tail.
 impl Store for Flood {
     crate::without!(begin, stamp, visible, frozen);
 
@@ -165,7 +165,7 @@ struct DrainState {
 }
 
 impl Drain {
-    /// Creates a drain with these limits.
+    /// Creates the sink, with these limits for commits.
     pub fn new(mode: DrainMode, limits: Limits) -> Self {
         let (taken, records) = (AtomicU64::new(0), Mutex::default());
         Self(Arc::new(DrainState { mode, limits, taken, records }))

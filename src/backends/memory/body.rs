@@ -1,5 +1,5 @@
-//! Encodes and decodes the bodies of the reference backend. A body is a version and two fields. In a patch, a field may
-//! be a hole: the patch leaves it unchanged.
+//! Encodes and decodes the bodies of the reference backend. A body is a version and two fields. A patch may omit a
+//! field, which then stays unchanged.
 //!
 //! Layout: version as u64 BE, then per field a tag (`v` value, `u` unchanged) and, for a value, u32 BE length and
 //! bytes.
@@ -12,9 +12,9 @@ use crate::error::{Error, Result};
 /// A decoded body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Body<'a> {
-    /// The number of the write that made the body. Each write in a world has a higher number than the one before.
+    /// The number of the write that made the body. Each write to a source has a higher number than the one before.
     pub version: u64,
-    /// The two fields. `None` is a hole: a field that a patch leaves unchanged.
+    /// The two fields. `None` if a patch leaves the field unchanged.
     pub fields: [Option<&'a [u8]>; 2],
 }
 
@@ -54,14 +54,14 @@ impl<'a> Body<'a> {
         out
     }
 
-    /// Returns this body with its holes filled from `older`, the previous body of the row.
+    /// Returns this body with its omitted fields taken from `older`, the previous body of the row.
     #[must_use]
     pub fn filled(self, older: Self) -> Self {
         let [first, second] = self.fields;
         Self { version: self.version, fields: [first.or(older.fields[0]), second.or(older.fields[1])] }
     }
 
-    /// Returns whether the body has no holes.
+    /// Returns whether the body has both fields.
     pub fn is_whole(&self) -> bool {
         self.fields.iter().all(Option::is_some)
     }

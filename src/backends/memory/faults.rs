@@ -66,16 +66,16 @@ pub trait Plan: Send {
 }
 
 /// A plan in which every call succeeds.
-pub struct Smooth;
+pub struct NoFaults;
 
-impl Plan for Smooth {
+impl Plan for NoFaults {
     fn draw(&mut self, _: Site) -> Outcome {
         Outcome::Go
     }
 }
 
-/// A plan that is a list of outcomes. A call takes the first outcome that is listed for its site, and succeeds if there
-/// is none.
+/// A plan that is a list of outcomes. Each call consumes the first outcome that is listed for its [`Site`], and
+/// succeeds if there is none.
 #[derive(Default)]
 pub struct Script(pub VecDeque<(Site, Outcome)>);
 
@@ -86,21 +86,21 @@ impl Plan for Script {
     }
 }
 
-/// What all calls to one source or sink share: the plan, the count of lifts, and the waiting tasks.
-pub(super) struct Doors {
+/// Injects faults into the calls to one source or sink, and wakes the tasks that wait for a change.
+pub(super) struct Faults {
     pub(super) plan: Box<dyn Plan>,
-    /// How often [`Doors::lift`] was called. A held call continues when this number changes.
+    /// How often [`Faults::release_held`] was called. A held call continues when this number changes.
     lifted: u64,
     wakers: Vec<Waker>,
 }
 
-impl Default for Doors {
+impl Default for Faults {
     fn default() -> Self {
-        Self { plan: Box::new(Smooth), lifted: 0, wakers: Vec::new() }
+        Self { plan: Box::new(NoFaults), lifted: 0, wakers: Vec::new() }
     }
 }
 
-impl Doors {
+impl Faults {
     /// Registers the task of `cx`, which is woken at the next change of the state.
     pub(super) fn wait(&mut self, cx: &Context<'_>) {
         if !self.wakers.iter().any(|known| known.will_wake(cx.waker())) {
@@ -113,14 +113,14 @@ impl Doors {
         self.wakers.drain(..).for_each(Waker::wake);
     }
 
-    /// Lets all calls continue that wait because of [`Outcome::Hold`].
-    pub(super) fn lift(&mut self) {
+    /// Releases all calls that [`Outcome::Hold`] blocks.
+    pub(super) fn release_held(&mut self) {
         self.lifted += 1;
         self.changed();
     }
 
     /// Begins a call at `site`, and asks the plan for its outcome.
-    pub(super) fn knock(&mut self, site: Site) -> Call {
+    pub(super) fn begin(&mut self, site: Site) -> Call {
         Call { outcome: self.plan.draw(site), since: self.lifted }
     }
 }
@@ -135,15 +135,15 @@ pub(super) struct Call {
 impl Call {
     /// Returns `Ready` when the call may continue. Until then it counts the polls, and makes sure that the call is
     /// polled again.
-    pub(super) fn poll(&mut self, doors: &mut Doors, cx: &Context<'_>) -> Poll<()> {
+    pub(super) fn poll(&mut self, faults: &mut Faults, cx: &Context<'_>) -> Poll<()> {
         match &mut self.outcome {
             Outcome::Slow(polls) if *polls > 0 => {
                 *polls -= 1;
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
-            Outcome::Hold if doors.lifted == self.since => {
-                doors.wait(cx);
+            Outcome::Hold if faults.lifted == self.since => {
+                faults.wait(cx);
                 Poll::Pending
             }
             _ => Poll::Ready(()),
@@ -163,9 +163,9 @@ impl Call {
 
 /// Asks the plan for the outcome of a call at `site`, and waits or fails as the outcome says. After that, the caller
 /// does the work.
-pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, doors: fn(&mut S) -> &mut Doors, site: Site) -> Result<()> {
-    let mut call = doors(&mut lock(state)).knock(site);
-    poll_fn(|cx| call.poll(doors(&mut lock(state)), cx)).await;
+pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &mut Faults, site: Site) -> Result<()> {
+    let mut call = faults(&mut lock(state)).begin(site);
+    poll_fn(|cx| call.poll(faults(&mut lock(state)), cx)).await;
     call.refused(match site {
         Site::Head => "read the head of a memory source",
         Site::Pin => "pin a memory source",

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::backends::memory::Body;
-use crate::backends::memory::world::{Logged, State, Version, Write, place};
+use crate::backends::memory::world::{Logged, State, Version, Write, position_after};
 use crate::model::{Op, Position};
 
 impl State {
@@ -53,7 +53,7 @@ impl State {
             "clears and moves need a world with one open shard"
         );
         let before = &self.data.shards[shard];
-        let boundary = if before.last == 0 { Position::Start } else { place(before.last) };
+        let boundary = if before.last == 0 { Position::Start } else { position_after(before.last) };
         let partition = before.id.clone();
         let log = logs.entry(shard).or_default();
         let position = boundary.plus(log.len() as u64 + 1);

@@ -1,17 +1,16 @@
 //! A memory sink: its rows, its records of streams, and the calls that change them.
 //!
-//! A commit lands when the sink applies it. The sink does so under its only lock, so data and checkpoint change in one
-//! step. On request, it records each such commit as [`Landed`], so that a test can rebuild every state that a reader
-//! could have seen.
+//! The sink applies a commit under its only lock, so data and checkpoint change in one step. On request, it records
+//! each such commit as [`Landed`], so that a test can rebuild every state that a reader could have seen.
 //!
-//! Commits with the outcome [`Outcome::Late`] wait in limbo until the test calls [`MemorySink::land_late`]. By then the
+//! Commits with the outcome [`Outcome::Late`] are delayed until the test calls [`MemorySink::land_late`]. By then the
 //! writer may have sent the same commit again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::backends::memory::Body;
-use crate::backends::memory::faults::{Doors, Outcome, Plan, Site, lock, pass};
+use crate::backends::memory::faults::{Faults, Outcome, Plan, Site, lock, pass};
 use crate::backends::memory::writer::{Connection, MemoryWriter, Sent};
 use crate::error::{Error, Fault, Result};
 use crate::ledger::{CommitState, LaneState, admit, refuse_if_claimed};
@@ -59,12 +58,12 @@ pub(super) struct State {
     pub(super) limits: Limits,
     pub(super) connections: BTreeMap<u64, Connection>,
     next_connection: u64,
-    pub(super) limbo: Vec<Sent>,
+    pub(super) delayed: Vec<Sent>,
     landed: Option<Vec<Landed>>,
     refused: u64,
     /// The size in bytes at which a scan ends a batch.
     pub(super) page_bytes: usize,
-    pub(super) doors: Doors,
+    pub(super) faults: Faults,
 }
 
 /// A sink in memory. Tests can break its connections, delay its commits and restore its backups. Cheap to clone; clones
@@ -86,11 +85,11 @@ impl MemorySink {
             limits,
             connections: BTreeMap::new(),
             next_connection: 0,
-            limbo: Vec::new(),
+            delayed: Vec::new(),
             landed: None,
             refused: 0,
             page_bytes: usize::MAX,
-            doors: Doors::default(),
+            faults: Faults::default(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -111,7 +110,7 @@ impl MemorySink {
 
     /// Sets the plan that decides what goes wrong at each call.
     pub fn plan(&self, plan: impl Plan + 'static) {
-        self.lock().doors.plan = Box::new(plan);
+        self.lock().faults.plan = Box::new(plan);
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -123,19 +122,19 @@ impl MemorySink {
         self.lock().landed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Returns the number of commits in limbo: they wait for [`MemorySink::land_late`].
+    /// Returns the number of delayed commits that wait for [`MemorySink::land_late`].
     pub fn late(&self) -> usize {
-        self.lock().limbo.len()
+        self.lock().delayed.len()
     }
 
-    /// Lets one of the commits in limbo arrive. The sink applies it if the lane's record allows that; no writer gets
-    /// the answer. `pick` selects the commit, and may be any number.
+    /// Delivers one delayed commit. The sink applies it if the lane's record allows that; no writer gets the answer.
+    /// `pick` selects the commit, and may be any number.
     pub fn land_late(&self, pick: usize) {
         let mut state = self.lock();
-        if let Some(pick) = pick.checked_rem(state.limbo.len()) {
-            let sent = state.limbo.remove(pick);
+        if let Some(pick) = pick.checked_rem(state.delayed.len()) {
+            let sent = state.delayed.remove(pick);
             state.refused += u64::from(state.land(&sent, true).is_err());
-            state.doors.changed();
+            state.faults.changed();
         }
     }
 
@@ -144,9 +143,9 @@ impl MemorySink {
         self.lock().refused
     }
 
-    /// Lets all calls continue that wait because of `Outcome::Hold`.
-    pub fn lift(&self) {
-        self.lock().doors.lift();
+    /// Releases all calls that `Outcome::Hold` blocks.
+    pub fn release_held(&self) {
+        self.lock().faults.release_held();
     }
 
     /// Breaks all connections. The sink loses all staged changes, and does not apply unanswered commits.
@@ -161,16 +160,16 @@ impl MemorySink {
         SinkBackup(self.lock().data.clone())
     }
 
-    /// Sets the sink back to a backup, breaks all connections and empties limbo, as when a server is replaced.
+    /// Restores a backup, breaks all connections and drops delayed commits, as when a server is replaced.
     pub fn restore(&self, backup: &SinkBackup) {
         self.disconnect();
         let mut state = self.lock();
-        state.limbo.clear();
+        state.delayed.clear();
         state.data = backup.0.clone();
     }
 
     /// Writes a row, or removes it if `body` is `None`, as another program would do it.
-    pub fn meddle(&self, table: &str, key: &[u8], body: Option<&[u8]>) {
+    pub fn write_directly(&self, table: &str, key: &[u8], body: Option<&[u8]>) {
         let row = (table.to_owned(), key.to_vec());
         let rows = &mut self.lock().data.rows;
         match body {
@@ -202,7 +201,7 @@ impl State {
         self.next_connection
     }
 
-    /// Applies a commit if the lane's record allows it. `late`: the commit has waited in limbo.
+    /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
     pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
         let commit = &sent.commit;
         let attempt = || format!("commit {} of lane {} of stream {}", commit.number, sent.lane, sent.stream);
@@ -211,7 +210,7 @@ impl State {
         let record =
             record.ok_or_else(|| Error::fenced(format!("{}: another process has claimed the lane", attempt())))?;
         if !(late && cfg!(mutate = "late_twin_accepted")) {
-            // `sent.given` is out of date for a commit from limbo: its writer may have sent later commits meanwhile.
+            // `sent.given` is out of date for a delayed commit: its writer may have sent later commits meanwhile.
             let given = if late { record.number } else { sent.given };
             match CommitState::of(record.number, commit.number, given) {
                 Ok(CommitState::Landed) => return Ok(()),
@@ -330,15 +329,15 @@ impl Sink for MemorySink {
 
     fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.doors, Site::Inspect).await?;
+            pass(&self.state, |state| &mut state.faults, Site::Inspect).await?;
             Ok(self.record(stream))
         })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         Box::pin(async move {
-            let mut call = self.lock().doors.knock(Site::Claim);
-            std::future::poll_fn(|cx| call.poll(&mut self.lock().doors, cx)).await;
+            let mut call = self.lock().faults.begin(Site::Claim);
+            std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
             if call.outcome == Outcome::AnswerLost {
                 // The claim takes effect, but the caller gets an error.
                 self.lock().claim(claim)?;
@@ -352,8 +351,8 @@ impl Sink for MemorySink {
 
     fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
-            let mut call = self.lock().doors.knock(Site::Beat);
-            std::future::poll_fn(|cx| call.poll(&mut self.lock().doors, cx)).await;
+            let mut call = self.lock().faults.begin(Site::Beat);
+            std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
             if !matches!(call.outcome, Outcome::Reject | Outcome::Late) {
                 self.lock().beat(stream, lane, epoch);
             }

@@ -24,7 +24,7 @@ struct Reader {
 
 impl Reader {
     async fn pass(&self, site: Site) -> Result<()> {
-        pass(&self.sink.state, |state| &mut state.doors, site).await
+        pass(&self.sink.state, |state| &mut state.faults, site).await
     }
 
     fn table(&self, name: &str) -> Arc<Table> {

@@ -1,5 +1,4 @@
-//! A memory source: the head, the pin (the head at which a first copy begins), and the proof that a tail can start at
-//! its position.
+//! Implements `Source` for a memory source: reads the head, pins it, and checks that a tail can start at its position.
 //!
 //! The first pin creates a slot, as in PostgreSQL. The slot records how far the stream has released the log. A position
 //! is lost if it is before the slot, before the oldest transaction in the log, after the head, or in another lineage
@@ -23,23 +22,23 @@ impl Source for World {
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.doors, Site::Head).await?;
-            Ok(self.lock().tell())
+            pass(&self.state, |state| &mut state.faults, Site::Head).await?;
+            Ok(self.lock().report_head())
         })
     }
 
     fn pin(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.doors, Site::Pin).await?;
-            let (head, told) = self.lock().pin();
-            self.seen(told).await;
+            pass(&self.state, |state| &mut state.faults, Site::Pin).await?;
+            let (head, last_head) = self.lock().pin();
+            self.seen(last_head).await;
             Ok(head)
         })
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.doors, Site::Tail).await?;
+            pass(&self.state, |state| &mut state.faults, Site::Tail).await?;
             let (connection, from) = self.lock().connect(from, pool)?;
             Ok(Box::new(MemoryTail::new(self.clone(), &from, pool.clone(), connection)?) as Box<dyn Tail>)
         })
@@ -55,7 +54,7 @@ impl World {
             if state.data.visible >= transaction.min(state.data.transactions) {
                 return Poll::Ready(());
             }
-            state.doors.wait(cx);
+            state.faults.wait(cx);
             Poll::Pending
         })
         .await;
@@ -66,12 +65,12 @@ impl State {
     /// Creates a slot at the head, unless there is an older slot, which keeps more of the log. Returns the head, and
     /// the number of the newest transaction.
     fn pin(&mut self) -> (Checkpoint, u64) {
-        let head = self.tell();
+        let head = self.report_head();
         if self.data.slot.is_none() {
             self.data.slot = Some(head.clone());
             self.slot_start = head.clone();
         }
-        (head, self.told)
+        (head, self.last_head)
     }
 
     /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a copy of `from` that
@@ -88,8 +87,8 @@ impl State {
         Ok((self.connection, from))
     }
 
-    fn tell(&mut self) -> Checkpoint {
-        self.told = self.data.transactions;
+    fn report_head(&mut self) -> Checkpoint {
+        self.last_head = self.data.transactions;
         self.data.head()
     }
 }
@@ -114,7 +113,7 @@ impl Data {
                 return Err(lost(&format!("{} has an unknown parent", shard.id)));
             }
             if shard.trimmed > 0 {
-                return Err(lost(&format!("{} has lost its beginning", shard.id)));
+                return Err(lost(&format!("the first changes of {} were trimmed", shard.id)));
             }
         }
         Ok(())
@@ -135,7 +134,7 @@ impl Data {
 
     fn prove_partition(&self, partition: &PartitionId, position: &Position) -> Result<()> {
         if !self.is_ours(partition) {
-            return Err(lost(&format!("{partition} is of another lineage")));
+            return Err(lost(&format!("{partition} belongs to another history of the source")));
         }
         let at = transaction(position)?;
         match self.shards.iter().find(|shard| shard.id == *partition) {

@@ -35,7 +35,7 @@ struct Reader {
 
 impl Reader {
     async fn pass(&self, site: Site) -> Result<()> {
-        pass(&self.world.state, |state| &mut state.doors, site).await
+        pass(&self.world.state, |state| &mut state.faults, site).await
     }
 
     fn moment(&self, state: &State) -> u64 {

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::backends::memory::faults::{Doors, Plan, lock};
+use crate::backends::memory::faults::{Faults, Plan, lock};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Op, PartitionId, Position, Table};
 use crate::pool::Pool;
@@ -24,7 +24,7 @@ use crate::pool::Pool;
 pub enum Write {
     /// Sets both fields of a row, whether or not the row exists.
     Put(u16, Vec<u8>, [Vec<u8>; 2]),
-    /// Sets the first field of a row. The log gets a patch whose second field is a hole. Does nothing if the row does
+    /// Sets the first field of a row. The log gets a patch that omits the second field. Does nothing if the row does
     /// not exist.
     Touch(u16, Vec<u8>, Vec<u8>),
     /// Moves a row from the first key to the second, and sets its first field. The log gets a patch that names both
@@ -91,7 +91,7 @@ pub(super) struct Data {
     pub(super) transactions: u64,
     pub(super) rows: Rows,
     pub(super) shards: Vec<Shard>,
-    /// The checkpoint up to which the stream has released the log. `None`: the source keeps its log for no stream.
+    /// The checkpoint up to which the stream has released the log. `None` if there is no slot.
     pub(super) slot: Option<Checkpoint>,
     /// Number of the last transaction that readers see.
     pub(super) visible: u64,
@@ -106,7 +106,7 @@ pub(super) struct State {
     lagging: bool,
     pub(super) freezes: bool,
     /// Number of the newest transaction when the source last returned its head.
-    pub(super) told: u64,
+    pub(super) last_head: u64,
     /// Counts how often all connections broke, so that open tails notice it.
     pub(super) connection: u64,
     /// The size in bytes at which a tail or a scan ends a batch, even if the pool's batches are larger.
@@ -115,7 +115,7 @@ pub(super) struct State {
     pub(super) pool: Option<Pool>,
     /// The head at the first pin, which created the slot.
     pub(super) slot_start: Checkpoint,
-    pub(super) doors: Doors,
+    pub(super) faults: Faults,
 }
 
 /// A source in memory. Tests can split its shards, trim its log and break its connections. Cheap to clone; clones share
@@ -131,7 +131,7 @@ pub struct World {
 pub struct Backup(Data);
 
 /// Returns the position after a transaction. The bytes of positions sort in the order of their transactions.
-pub(super) fn place(transaction: u64) -> Position {
+pub(super) fn position_after(transaction: u64) -> Position {
     Position::at(format!("{transaction:016x}"))
 }
 
@@ -192,7 +192,7 @@ impl World {
 
     /// Sets the plan that decides what goes wrong at each call.
     pub fn plan(&self, plan: impl Plan + 'static) {
-        self.lock().doors.plan = Box::new(plan);
+        self.lock().faults.plan = Box::new(plan);
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -221,7 +221,7 @@ impl World {
         if !state.lagging {
             state.data.visible = number;
         }
-        state.doors.changed();
+        state.faults.changed();
         number
     }
 
@@ -229,23 +229,23 @@ impl World {
     pub fn settle(&self) {
         let mut state = self.lock();
         state.data.visible = state.data.transactions;
-        state.doors.changed();
+        state.faults.changed();
     }
 
     /// Closes an open shard and opens two children for its keys. `pick` selects the shard, and may be any number.
     /// Returns false if no shard can be split.
     pub fn split(&self, pick: usize) -> bool {
         let mut state = self.lock();
-        let count = state.data.shards.iter().filter(|shard| shard.is_wide()).count();
+        let count = state.data.shards.iter().filter(|shard| shard.can_split()).count();
         let Some(pick) = pick.checked_rem(count) else { return false };
-        let mut wide = state.data.shards.iter_mut().filter(|shard| shard.is_wide());
+        let mut wide = state.data.shards.iter_mut().filter(|shard| shard.can_split());
         let shard = wide.nth(pick).expect("the pick is below the count");
         shard.closed = true;
         let (parent, low, high) = (shard.id.clone(), shard.low, shard.high);
         let middle = low + (high - low) / 2;
         state.data.open(vec![parent.clone()], low, middle);
         state.data.open(vec![parent], middle + 1, high);
-        state.doors.changed();
+        state.faults.changed();
         true
     }
 
@@ -259,7 +259,7 @@ impl World {
         (left.closed, right.closed) = (true, true);
         let (parents, low, high) = (vec![left.id.clone(), right.id.clone()], left.low, right.high);
         state.data.open(parents, low, high);
-        state.doors.changed();
+        state.faults.changed();
         true
     }
 
@@ -273,7 +273,7 @@ impl World {
             shard.trim(newest);
         }
         state.data.slot = None;
-        state.doors.changed();
+        state.faults.changed();
     }
 
     /// Removes each closed shard whose end the stream has released.
@@ -287,12 +287,12 @@ impl World {
     pub fn disconnect(&self) {
         let mut state = self.lock();
         state.connection += 1;
-        state.doors.changed();
+        state.faults.changed();
     }
 
-    /// Lets all calls continue that wait because of `Outcome::Hold`.
-    pub fn lift(&self) {
-        self.lock().doors.lift();
+    /// Releases all calls that `Outcome::Hold` blocks.
+    pub fn release_held(&self) {
+        self.lock().faults.release_held();
     }
 
     /// Returns a backup of the world.
@@ -300,14 +300,13 @@ impl World {
         Backup(self.lock().data.clone())
     }
 
-    /// Sets the world back to a backup, and breaks all connections. With `new_lineage`, the partitions get other names,
-    /// as after a recovery that starts a new history. Without it, only the positions show that the source has lost
-    /// changes.
+    /// Restores a backup, and breaks all connections. With `new_lineage`, the partitions get other names, as after a
+    /// recovery that starts a new history. Without it, only the positions show that the source has lost changes.
     pub fn restore(&self, backup: &Backup, new_lineage: bool) {
         let mut state = self.lock();
         state.data = backup.0.clone();
         state.data.visible = state.data.transactions;
-        state.told = 0;
+        state.last_head = 0;
         state.connection += 1;
         if new_lineage {
             state.lineages += 1;
@@ -321,7 +320,7 @@ impl World {
                 state.data.open(vec![], low, high);
             }
         }
-        state.doors.changed();
+        state.faults.changed();
     }
 
     /// Returns the newest body of each row that exists, by table name and key.
@@ -374,7 +373,7 @@ pub(super) fn at(versions: &[Version], transaction: u64) -> Option<&Arc<[u8]>> {
 
 impl Shard {
     /// Returns whether the shard can be split.
-    fn is_wide(&self) -> bool {
+    fn can_split(&self) -> bool {
         !self.closed && self.low < self.high
     }
 
@@ -401,9 +400,9 @@ impl Data {
     pub(super) fn head(&self) -> Checkpoint {
         let end = |shard: &Shard| match shard.last {
             _ if shard.closed => Position::End,
-            0 if cfg!(mutate = "wrong_head_of_empty") => place(0),
+            0 if cfg!(mutate = "wrong_head_of_empty") => position_after(0),
             0 => Position::Start,
-            last => place(last),
+            last => position_after(last),
         };
         self.shards.iter().map(|shard| (shard.id.clone(), end(shard))).collect()
     }

@@ -35,8 +35,8 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Copies the commit out of the engine's batches. A sink must free those when it answers, because the source waits
-    /// for free batches.
+    /// Copies the commit out of the engine's batches. A sink must release the batches when it answers, because the
+    /// source waits for free batches.
     fn owned(self) -> Self {
         let (number, changes) = (self.commit.number, owned(&self.commit.changes));
         let (forget, upto) = (self.commit.forget.clone(), self.commit.upto.clone());
@@ -68,26 +68,27 @@ impl State {
         for sent in connection.sent.drain(..) {
             connection.answers.push((sent.ticket, Err(Error::transient("commit to a memory sink: no answer came"))));
         }
-        self.doors.changed();
+        self.faults.changed();
     }
 
-    /// Applies the commits of connection `id` whose turn has come.
+    /// Processes the commits of connection `id` in order, until one must wait.
     fn pump(&mut self, id: u64, cx: &Context<'_>) {
         while let Some(sent) = self.connections.get_mut(&id).and_then(|c| c.sent.front_mut()) {
-            if sent.call.poll(&mut self.doors, cx).is_pending() {
+            if sent.call.poll(&mut self.faults, cx).is_pending() {
                 return;
             }
             let sent = sent.clone();
             match sent.call.outcome {
                 Outcome::Reject => self.lose(id),
                 Outcome::Late => {
-                    self.limbo.push(sent.owned());
+                    self.delayed.push(sent.owned());
                     self.lose(id);
                 }
                 Outcome::AnswerLost => {
                     let behind = self.connections.get(&id).map(|c| c.sent.clone()).unwrap_or_default();
                     let fine = |sent: &Sent| !matches!(sent.call.outcome, Outcome::Reject | Outcome::Late);
-                    // After the first commit that fails, the others cannot land either: each needs its predecessor.
+                    // After the first commit that fails, the later ones cannot be applied either: each needs its
+                    // predecessor.
                     behind.iter().take_while(|sent| fine(sent)).all(|sent| self.land(sent, false).is_ok());
                     self.lose(id);
                 }
@@ -100,7 +101,7 @@ impl State {
                     if failed {
                         self.lose(id);
                     }
-                    self.doors.changed();
+                    self.faults.changed();
                 }
             }
         }
@@ -148,19 +149,19 @@ impl MemoryWriter {
 
 impl Drop for MemoryWriter {
     fn drop(&mut self) {
-        // Unanswered commits stay under way. They may land at any later time, or never.
+        // Unanswered commits stay in flight. The sink may apply them at any later time, or never.
         let mut state = self.sink.lock();
         let sent = state.connections.remove(&self.connection).map(|connection| connection.sent);
         let landing = sent.into_iter().flatten().filter(|sent| sent.call.outcome != Outcome::Reject);
-        state.limbo.extend(landing.map(Sent::owned));
+        state.delayed.extend(landing.map(Sent::owned));
     }
 }
 
 impl Writer for MemoryWriter {
     fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
         Box::pin(async move {
-            let mut call = self.sink.lock().doors.knock(Site::Stage);
-            poll_fn(|cx| call.poll(&mut self.sink.lock().doors, cx)).await;
+            let mut call = self.sink.lock().faults.begin(Site::Stage);
+            poll_fn(|cx| call.poll(&mut self.sink.lock().faults, cx)).await;
             if !matches!(call.outcome, Outcome::Go | Outcome::Slow(_) | Outcome::Hold) {
                 self.sink.lock().lose(self.connection);
             }
@@ -180,7 +181,7 @@ impl Writer for MemoryWriter {
         }
         let (sink, id, number) = (self.sink.clone(), self.connection, commit.number);
         let mut state = sink.lock();
-        let call = state.doors.knock(Site::Commit);
+        let call = state.faults.begin(Site::Commit);
         let connection = state.connections.get_mut(&id).expect("`reconnect` has opened it");
         connection.tickets += 1;
         let ticket = connection.tickets;
@@ -203,7 +204,7 @@ impl Writer for MemoryWriter {
             if let Some(index) = answers.iter().position(|(answered, _)| *answered == ticket) {
                 return Poll::Ready(answers.swap_remove(index).1);
             }
-            state.doors.wait(cx);
+            state.faults.wait(cx);
             Poll::Pending
         }))
     }

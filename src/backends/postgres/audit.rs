@@ -16,13 +16,13 @@ use crate::model::{Event, Micros, Row, Table};
 
 /// The table of events.
 pub const EVENTS: &str = "public.events";
-/// The table in which Teleport records the version of [`EVENTS`]. Without it, Teleport tries to create [`EVENTS`] again,
-/// and does not start.
+/// The table in which Teleport records the version of [`EVENTS`]. Without it, Teleport tries to create [`EVENTS`]
+/// again, and does not start.
 pub const VERSIONS: &str = "public.audit_version";
 
-/// The namespace in which Teleport derives a UUID from a session id that is none.
-const SESSIONS: Uuid = Uuid::from_u128(0xe481_e221_77b0_4b9e_be98_bc2e_486b_751b);
-/// LIMIT: the earliest time that driftless writes, the year 1, in microseconds since 1970. Go's zero time is not earlier.
+/// Teleport's UUID namespace for hashing a session id that is not itself a UUID.
+const SESSION_NAMESPACE: Uuid = Uuid::from_u128(0xe481_e221_77b0_4b9e_be98_bc2e_486b_751b);
+/// LIMIT: the earliest time that driftless writes, in microseconds since 1970: the year 1, which is Go's zero time.
 const EARLIEST: Micros = -62_135_596_800_000_000;
 
 /// The name, the type's object id, the type's name and the output function of each column.
@@ -162,12 +162,12 @@ impl Events for AuditTable {
     }
 }
 
-/// Returns the UUID under which Teleport files the events of a session.
+/// Returns the UUID under which Teleport stores the events of a session.
 fn session_id(session: &str) -> Uuid {
-    Uuid::try_parse(session).unwrap_or_else(|_| Uuid::new_v5(&SESSIONS, session.as_bytes()))
+    Uuid::try_parse(session).unwrap_or_else(|_| Uuid::new_v5(&SESSION_NAMESPACE, session.as_bytes()))
 }
 
-/// Reads a `text` or a `json`. Their binary form is their text.
+/// Reads a `text` or `json` value. For both types, the binary form equals the text form.
 fn text(value: Value<'_>) -> Option<&str> {
     std::str::from_utf8(value.bytes()?).ok()
 }

@@ -48,13 +48,13 @@ const TYPES: &[(u32, u32, Type)] = &[
 const DAYS_TO_2000: i64 = 10_957;
 const DAY: i64 = 86_400_000_000;
 
-/// Reads the rows of any PostgreSQL tables as columns.
+/// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
 pub(super) struct PgColumns(Shapes);
 
 impl Columns for PgColumns {
     fn describe(&self, table: &Arc<Table>) -> Result<Description> {
-        if table.goes_along() {
+        if table.is_pseudo() {
             let columns = vec![("name".into(), Type::Text), ("last_value".into(), Type::Text)];
             return Ok(Description { name: table.name.clone(), columns, key: vec![0], ..Description::default() });
         }
@@ -70,7 +70,7 @@ impl Columns for PgColumns {
     }
 
     fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Json>> {
-        if table.goes_along() {
+        if table.is_pseudo() {
             return Ok(vec![text(key)]);
         }
         let shape = self.0.get(table)?;
@@ -81,7 +81,7 @@ impl Columns for PgColumns {
     }
 
     fn values(&self, row: Row<'_>) -> Result<Vec<Json>> {
-        if row.table.goes_along() {
+        if row.table.is_pseudo() {
             return Ok(vec![text(row.key), text(row.body)]);
         }
         let shape = self.0.get(row.table)?;
@@ -129,7 +129,7 @@ fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
         Type::Float => return of_text(kind, f32::from_be_bytes(value.try_into().ok()?).to_string().as_bytes()),
         Type::Double => serde_json::Number::from_f64(f64::from_be_bytes(value.try_into().ok()?))?.into(),
         Type::Text if oid == NUMERIC => numeric(value)?.into(),
-        // A version number comes first.
+        // Skip the version byte of `jsonb`.
         Type::Json if oid == JSONB => text(value.get(1..)?),
         Type::Text | Type::Json => text(value),
         Type::Bytes => bytes(value),
@@ -166,8 +166,8 @@ fn of_text(kind: Type, value: &[u8]) -> Option<Json> {
     })
 }
 
-/// Returns the text of a `numeric`. Its binary form has numbers of 16 bits: the count of digits, the weight of the
-/// first digit, the sign, the decimal places, and then the digits in base 10 000.
+/// Converts a binary `numeric` to text. The input is a list of 16-bit numbers: digit count, weight of the first digit,
+/// sign, decimal places, and then the digits in base 10 000.
 fn numeric(value: &[u8]) -> Option<String> {
     let words: Vec<u16> = value.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
     let ([_, weight, sign, places], digits) = words.split_first_chunk()?;

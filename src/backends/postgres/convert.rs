@@ -1,7 +1,7 @@
 //! Converts the bodies (encoded rows) of PostgreSQL. In the Teleport layout, an item is a row of table `kv`. Its expiry
 //! is exact to the microsecond, and its revision is a UUID or blank. In the raw layout, rows are copied unchanged.
 //!
-//! A revision that is not a canonical UUID becomes a UUID, always the same one for the same text (`postgres::kvrow`).
+//! A revision that is not a canonical UUID is hashed to a UUID, see `postgres::kvrow`.
 
 use std::borrow::Cow;
 
@@ -16,13 +16,13 @@ use crate::model::{Item, Micros, Row};
 
 pub(crate) struct Postgresql {
     shapes: Shapes,
-    /// The columns of `kv`, as Teleport creates them, for rows that are made from items of another backend.
-    made: Kv,
+    /// The column order of Teleport's `kv`, used to encode items that come from another backend.
+    teleport_kv: Kv,
 }
 
 impl Postgresql {
     pub(crate) fn new() -> Result<Self> {
-        Ok(Self { shapes: Shapes::default(), made: Kv::of(&kvrow::shape("public"))? })
+        Ok(Self { shapes: Shapes::default(), teleport_kv: Kv::of(&kvrow::shape("public"))? })
     }
 
     fn columns(&self, row: Row<'_>) -> Result<Kv> {
@@ -36,7 +36,7 @@ impl Codec for Postgresql {
     }
 
     fn encode(&self, row: Row<'_>, item: &Item, _: Micros, out: &mut Vec<u8>) -> Result<()> {
-        self.made.from_item(row.key, item, out);
+        self.teleport_kv.from_item(row.key, item, out);
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl Converter for Raw {
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
-        if source.table.goes_along() {
+        if source.table.is_pseudo() {
             return sequence::is_covered(source.body, sink.body);
         }
         let (ours, theirs) = (self.shapes.get(source.table)?, self.shapes.get(sink.table)?);

@@ -1,10 +1,9 @@
 //! Writes the SQL that creates a copy of a table.
 //!
-//! Each function turns a [`Shape`] (a table's definition) into SQL text, and sends nothing. [`before_load`] returns
-//! what must run before rows are written. [`after_load`] returns what is cheaper to build after the rows are there:
-//! keys, constraints, indexes. Each statement can be repeated without harm, so an interrupted run starts over. A
-//! partitioned table becomes an ordinary table with the same rows, so the destination needs nothing for a new partition
-//! of the source.
+//! Each function turns a [`Shape`] (a table's definition) into SQL text, and sends nothing. [`before_load`] creates the
+//! table. [`after_load`] adds keys, constraints and indexes, which are cheaper to build after the load. All statements
+//! are idempotent, so an interrupted run can start over. A partitioned table becomes an ordinary table, so a new
+//! partition at the source needs no change at the destination.
 //!
 //! A table that inherits from another one does so at the destination too, if its parent exists there.
 //!
@@ -28,8 +27,8 @@ pub fn literal(text: &str) -> String {
     postgres_protocol::escape::escape_literal(text).trim_start().to_owned()
 }
 
-/// Returns the statements that must run before rows are written. They create the schema, extensions, types, sequences,
-/// and the table with its columns, defaults, identities and NOT NULL. Run them in order. They create what is missing.
+/// Returns the statements that must run, in order, before rows are written. They create the schema, extensions, types,
+/// sequences and table, unless these exist. The table gets its columns, defaults, identities and NOT NULL.
 ///
 /// # Errors
 /// Config if the table needs a type that driftless cannot create.
@@ -145,7 +144,7 @@ pub fn version_table(table: &str, version: u32) -> Vec<String> {
     ]
 }
 
-/// Returns the statement that sets a sequence to the source's `value`, moved on by `ahead` increments, within the
+/// Returns the statement that sets a sequence to the source's `value` plus `ahead` increments, clamped to the
 /// sequence's bounds. The statement does nothing if the sequence does not exist.
 pub fn set_sequence(value: &SequenceValue, ahead: u32) -> String {
     let ahead = if value.is_called { i64::from(ahead) } else { 0 };

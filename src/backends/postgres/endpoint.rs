@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::backends::endpoint::facts::Facts;
-use crate::backends::endpoint::{Endpoint, Side, Special, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, Extension, Side, Wanted, settings_of};
 use crate::backends::postgres::admin::{TableName, check, unseen};
 use crate::backends::postgres::catalog::{Need, Scope};
 use crate::backends::postgres::conn::conninfo::{ConnInfo, Host};
@@ -37,37 +37,38 @@ fn options(settings: &Options, wanted: &Wanted<'_>) -> Options {
 }
 
 pub(super) fn open(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-    let (options, endpoint) = (options(settings, wanted), connectable(settings, wanted, side)?);
+    let (options, endpoint) = (options(settings, wanted), parse_endpoint(settings, wanted, side)?);
     let place = describe(endpoint.info());
-    if side == Side::Sink && settings_of(wanted.source).is_some_and(|source| is_one_database(source, settings)) {
+    if side == Side::Sink && settings_of(wanted.source).is_some_and(|source| is_same_database(source, settings)) {
         let what = format!("`src` and `dst` are the same database, {place}; choose another destination");
         return Err(Error::config(what));
     }
     // In the raw layout, the destination also reads the table definitions of the source.
-    let copied = settings_of::<Options>(wanted.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
-    let copied = copied.map(|source| connectable(source, wanted, Side::Source)).transpose()?;
+    let raw_source =
+        settings_of::<Options>(wanted.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
+    let raw_source = raw_source.map(|source| parse_endpoint(source, wanted, Side::Source)).transpose()?;
     let (source, sink) = match side {
         Side::Source => (Some(Arc::new(PostgresSource::new(&options)?) as Arc<dyn Source>), None),
         Side::Sink => (None, Some(Arc::new(PgSink::new(&options)?) as Arc<dyn Sink>)),
     };
-    let store = || store(&endpoint, copied.as_ref(), &options, side);
+    let store = || store(&endpoint, raw_source.as_ref(), &options, side);
     let followed: Option<Arc<dyn Store>> = Some(Arc::new(store()?.following(&options.publication())));
     let store: Option<Arc<dyn Store>> = Some(Arc::new(store()?));
     let (backend, layout) = (BACKEND, options.layout);
-    let special = Arc::new(Server { endpoint, options, side, copied });
-    Ok(Endpoint { backend, layout, source, sink, store, followed, place, special })
+    let extension = Arc::new(Server { endpoint, options, side, raw_source });
+    Ok(Endpoint { backend, layout, source, sink, store, followed, place, extension })
 }
 
 /// Returns a store that reads the current rows of one side. For a destination in the raw layout, the store also
-/// connects to the source `copied`, which determines the keys and whether bodies are text or binary.
+/// connects to `raw_source`. The source's tables determine the keys, and whether bodies are text or binary.
 fn store(
     endpoint: &postgres::Endpoint,
-    copied: Option<&postgres::Endpoint>,
+    raw_source: Option<&postgres::Endpoint>,
     options: &Options,
     side: Side,
 ) -> Result<PgStore> {
     let scope = Scope::of(options)?;
-    Ok(match (side, copied) {
+    Ok(match (side, raw_source) {
         (Side::Source, _) => PgStore::source(endpoint, scope, Need::Scan),
         (Side::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
         (Side::Sink, None) if options.is_audit => PgStore::copy_of(endpoint, &[audit::shape().table()])?,
@@ -75,16 +76,16 @@ fn store(
     })
 }
 
-/// Answers the requests of [`Special`] for one PostgreSQL database.
+/// Answers the requests of [`Extension`] for one PostgreSQL database.
 struct Server {
     endpoint: postgres::Endpoint,
     options: Options,
     side: Side,
     /// For a destination in the raw layout, the source of its tables. Otherwise `None`.
-    copied: Option<postgres::Endpoint>,
+    raw_source: Option<postgres::Endpoint>,
 }
 
-impl Special for Server {
+impl Extension for Server {
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(self.ask_identity())
     }
@@ -94,7 +95,7 @@ impl Special for Server {
             let layout = self.options.database_layout();
             match (self.side, make) {
                 (Side::Source, _) => Ok(true),
-                (Side::Sink, true) => admin::database::make(&self.endpoint, layout).await.map(|()| true),
+                (Side::Sink, true) => admin::database::create_if_missing(&self.endpoint, layout).await.map(|()| true),
                 (Side::Sink, false) => Ok(admin::database::missing(&self.endpoint, layout).await?.is_none()),
             }
         })
@@ -104,11 +105,11 @@ impl Special for Server {
         self.side == Side::Source
     }
 
-    fn knows_feeders(&self) -> bool {
+    fn can_find_inbound_stream(&self) -> bool {
         true
     }
 
-    fn fed_from<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
         Box::pin(async move {
             let client = self.endpoint.borrow().await?;
             ledger::feeder(&client, place).await.inspect(|_| client.give_back())
@@ -128,7 +129,7 @@ impl Special for Server {
         Box::pin(async move {
             let Scope::Raw(patterns) = Scope::of(&self.options)? else { return Ok(Vec::new()) };
             let own = self.endpoint.session(&Session::READ).await?;
-            match (self.side, &self.copied) {
+            match (self.side, &self.raw_source) {
                 (Side::Source, _) => unseen::of_source(&own, &patterns, count).await,
                 (Side::Sink, None) => Ok(Vec::new()),
                 (Side::Sink, Some(source)) => {
@@ -142,16 +143,16 @@ impl Special for Server {
     fn facts<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
         Box::pin(async {
             let client = self.endpoint.session(&Session::ADMIN).await?;
-            let (clock, encoding) = admin::facts::itself(&client).await?;
+            let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
             let clock_ahead = Some(clock);
             // The encoding, and objects such as triggers, matter only in the raw layout. Teleport's items are bytes,
             // and driftless creates its whole schema.
             // Audit events from another backend have no tables to compare.
-            if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.copied.is_none()) {
+            if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.raw_source.is_none()) {
                 return Ok(Facts { clock_ahead, ..Facts::default() });
             }
             let name = |table: &Arc<Table>| Shape::of(table).map(|shape| TableName::new(&*shape.schema, &*shape.name));
-            let tables = tables.iter().filter(|table| !table.goes_along()).map(name).collect::<Result<Vec<_>>>()?;
+            let tables = tables.iter().filter(|table| !table.is_pseudo()).map(name).collect::<Result<Vec<_>>>()?;
             let objects = admin::facts::objects(&client, &tables).await?;
             Ok(Facts { clock_ahead, encoding: Some(encoding), objects, expiry: None })
         })
@@ -168,12 +169,12 @@ impl Special for Server {
         Box::pin(async {
             let client = self.endpoint.session(&Session::ADMIN).await?;
             let publication = self.options.publication();
-            admin::publication::relieve(&client, &publication, self.options.manage_publication).await
+            admin::publication::withdraw_keyless(&client, &publication, self.options.manage_publication).await
         })
     }
 
     fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
-        Box::pin(self.remove())
+        Box::pin(self.drop_slot_and_publication())
     }
 }
 
@@ -195,16 +196,16 @@ impl Server {
         Ok(answer.and_then(|row| row.try_get::<_, String>(0).ok()).map(|id| format!("pg/{id}")))
     }
 
-    /// Removes the replication slot and the publication. For each that driftless may not remove, returns the statement
-    /// that removes it.
-    async fn remove(&self) -> Result<Vec<Finding>> {
+    /// Drops the replication slot and the publication. If driftless may not drop one, its finding has the statement for
+    /// the operator to run.
+    async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
         let client = self.endpoint.session(&Session::ADMIN).await?;
         let (slot, publication) = (self.options.slot(), self.options.publication());
         let said = |what: &str, was_there: bool| {
             let said = if was_there { format!("{what} is removed") } else { format!("there is no {what}") };
             Finding::new(Level::Note, said, "")
         };
-        let theirs = |level, what: &str, statement: String| {
+        let unmanaged = |level, what: &str, statement: String| {
             Finding::new(level, format!("`manage` does not let driftless remove {what}; remove it yourself"), statement)
         };
         let what = format!("replication slot {slot}");
@@ -212,7 +213,7 @@ impl Server {
             said(&what, admin::slot::drop(&client, &slot).await?)
         } else if admin::slot::inspect(&client, &slot).await?.is_some() {
             // This is an error, because a slot that remains keeps the server from removing WAL.
-            theirs(Level::Error, &what, format!("select pg_drop_replication_slot('{slot}')"))
+            unmanaged(Level::Error, &what, format!("select pg_drop_replication_slot('{slot}')"))
         } else {
             said(&what, false)
         };
@@ -227,7 +228,7 @@ impl Server {
                 dropped => said(&what, dropped?),
             }
         } else if admin::publication::inspect(&client, &publication).await?.is_some() {
-            theirs(Level::Note, &what, statement)
+            unmanaged(Level::Note, &what, statement)
         } else {
             said(&what, false)
         };
@@ -236,14 +237,14 @@ impl Server {
 }
 
 /// Whether both connection strings name the same database, and have a host and port in common.
-fn is_one_database(one: &Options, other: &Options) -> bool {
+fn is_same_database(one: &Options, other: &Options) -> bool {
     let info = |options: &Options| Some(postgres::Endpoint::new(options).ok()?.info().clone());
     let Some((one, other)) = info(one).zip(info(other)) else { return false };
     let shared = one.targets.iter().any(|a| other.targets.iter().any(|b| a.port == b.port && a.host == b.host));
     shared && one.dbname == other.dbname
 }
 
-fn connectable(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Result<postgres::Endpoint> {
+fn parse_endpoint(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Result<postgres::Endpoint> {
     let endpoint = postgres::Endpoint::new(&options(settings, wanted));
     endpoint.map_err(|error| error.during(format!("read `conn_string` of `{side}`")))
 }

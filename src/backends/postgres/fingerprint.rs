@@ -10,13 +10,13 @@
 //! is a gap, and driftless compares all tables with the source.
 //!
 //! Invariants:
-//! - A change that driftless repeats at the destination is no gap: a column added without a table rewrite, a new enum
-//!   label, `TRUNCATE`.
-//! - A change of the table that changes no value is no gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, another default.
+//! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
+//!   enum label, `TRUNCATE`.
+//! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
 //!   Comparing all tables would be wasted work.
-//! - A change that stops the stream until an operator repeats it at the destination is no gap: a column that was
+//! - A change that stops the stream until an operator applies it to the destination is not a gap: a column that was
 //!   dropped, renamed or given another type.
-//! - If it is unclear whether a change is a gap, it counts as one.
+//! - If in doubt, a change counts as a gap.
 //! - Later releases read the fingerprints of earlier ones. They compare only parts that both fingerprints have.
 //!
 //! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Each name in it is hashed to four
@@ -38,17 +38,18 @@ use crate::backends::postgres::shape::{Shape, UserTypeKind};
 pub fn of(shape: &Shape) -> String {
     let mut columns: Vec<String> = Vec::new();
     for column in &shape.columns {
-        let place = usize::try_from(column.number).unwrap_or_default();
-        columns.resize(columns.len().max(place + 1), String::new());
+        let attnum = usize::try_from(column.number).unwrap_or_default();
+        columns.resize(columns.len().max(attnum + 1), String::new());
         let kept = if column.older.is_some() { "+" } else { "" };
-        columns[place] = short(&column.name) + &short(&format!("{}.{}", column.type_oid, column.typmod)) + kept;
+        columns[attnum] =
+            short_hash(&column.name) + &short_hash(&format!("{}.{}", column.type_oid, column.typmod)) + kept;
     }
     let altered = shape.columns.iter().map(|column| column.altered);
     let altered = altered.reduce(|newest, one| if is_later(newest, one) { one } else { newest }).unwrap_or_default();
     let enums = shape.types.iter().filter_map(|one| match &one.kind {
         UserTypeKind::Enum(labels) => {
-            let labels: Vec<String> = labels.iter().map(|label| short(label)).collect();
-            Some(format!("{}={}", short(&format!("{}.{}", one.schema, one.name)), labels.join(".")))
+            let labels: Vec<String> = labels.iter().map(|label| short_hash(label)).collect();
+            Some(format!("{}={}", short_hash(&format!("{}.{}", one.schema, one.name)), labels.join(".")))
         }
         _ => None,
     });
@@ -60,7 +61,7 @@ pub fn of(shape: &Shape) -> String {
     parts.map(|(letter, value)| format!("{letter}:{value}")).collect::<Vec<_>>().join(";")
 }
 
-fn short(name: &str) -> String {
+fn short_hash(name: &str) -> String {
     format!("{:04x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()).as_fields().1)
 }
 
@@ -69,7 +70,7 @@ fn is_later(other: u32, one: u32) -> bool {
     (1..1 << 31).contains(&one.wrapping_sub(other))
 }
 
-/// Whether the stream brings every row change between the fingerprint `before` and the fingerprint `now`: see
+/// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
 /// [`crate::store::Stamp::goes_on`].
 pub fn goes_on(before: &str, now: &str) -> bool {
     let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (part(before, letter), part(now, letter)) {
@@ -77,14 +78,14 @@ pub fn goes_on(before: &str, now: &str) -> bool {
         _ => false,
     };
     let rewrite = match (part(before, "h"), part(now, "h")) {
-        (Some(before), Some(now)) if !differs("c", have_other_types) => Rewrite::between(before, now),
+        (Some(before), Some(now)) if !differs("c", has_changed_type) => Rewrite::between(before, now),
         _ => Rewrite::None,
     };
     let is_gap = differs("p", |before, now| before != now)
-        || differs("c", have_moved)
-        || differs("e", have_other_labels)
+        || differs("c", has_moved_column)
+        || differs("e", has_renamed_label)
         || rewrite == Rewrite::Alter && differs("a", is_newer)
-        || rewrite != Rewrite::None && differs("c", have_been_filled);
+        || rewrite != Rewrite::None && differs("c", has_backfilled_column);
     !is_gap
 }
 
@@ -122,8 +123,8 @@ fn is_newer(before: &str, now: &str) -> bool {
     is_later(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
 }
 
-/// Reads the columns in part `c`, by `attnum`. Returns for each its name, its type, and whether it has a `+`: the
-/// catalog holds its value for rows that are older than the column.
+/// Parses part `c` into the name, type and `+` flag of each column, indexed by `attnum`. The flag means that rows older
+/// than the column take their value from the catalog.
 fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     fn column(text: &str) -> (&str, &str, bool) {
         let (name, rest) = text.split_at_checked(4).unwrap_or((text, ""));
@@ -132,32 +133,32 @@ fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     part.split(',').map(column).collect()
 }
 
-/// Whether a column's name now belongs to another column. A dropped column does not count, because the stream stops at
-/// that change.
-fn have_moved(before: &str, now: &str) -> bool {
+/// Whether a column name now has another `attnum`. A dropped column does not count, because that change stops the
+/// stream.
+fn has_moved_column(before: &str, now: &str) -> bool {
     let now = columns(now);
-    let is_at = |place: usize, name: &str| now.get(place).is_some_and(|(other, ..)| *other == name);
-    let is_there = |name: &str| !name.is_empty() && (0..now.len()).any(|place| is_at(place, name));
-    columns(before).iter().enumerate().any(|(place, (name, ..))| is_there(name) && !is_at(place, name))
+    let is_at = |attnum: usize, name: &str| now.get(attnum).is_some_and(|(other, ..)| *other == name);
+    let is_there = |name: &str| !name.is_empty() && (0..now.len()).any(|attnum| is_at(attnum, name));
+    columns(before).iter().enumerate().any(|(attnum, (name, ..))| is_there(name) && !is_at(attnum, name))
 }
 
-fn have_other_types(before: &str, now: &str) -> bool {
+fn has_changed_type(before: &str, now: &str) -> bool {
     columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
 }
 
 /// Whether a rewrite of the table may have filled a column in existing rows: the column is new, or has lost its `+`.
-fn have_been_filled(before: &str, now: &str) -> bool {
+fn has_backfilled_column(before: &str, now: &str) -> bool {
     let before = columns(before);
-    let was_filled = |place: usize, name| before.get(place).is_some_and(|(old, _, kept)| *old == name && !kept);
+    let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);
     columns(now)
         .iter()
         .enumerate()
-        .any(|(place, (name, _, kept))| !name.is_empty() && !kept && !was_filled(place, *name))
+        .any(|(attnum, (name, _, kept))| !name.is_empty() && !kept && !was_filled(attnum, *name))
 }
 
-/// Whether an enum has lost a label, or has its labels in another order. PostgreSQL can only add and rename labels, so
-/// a label was renamed.
-fn have_other_labels(before: &str, now: &str) -> bool {
+/// Whether an enum label was renamed. PostgreSQL cannot drop or reorder labels, so a missing or moved label means a
+/// rename.
+fn has_renamed_label(before: &str, now: &str) -> bool {
     before.split(',').filter_map(|one| one.split_once('=')).any(|(name, labels)| {
         let same = now.split(',').filter_map(|one| one.split_once('=')).find(|(other, _)| *other == name);
         let Some((_, now)) = same else { return false };

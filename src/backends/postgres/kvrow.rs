@@ -1,9 +1,9 @@
 //! Converts rows of Teleport's table `kv` to items and back.
 //!
 //! The table has `key bytea`, `value bytea`, `expires timestamptz` (NULL = never) and `revision uuid`, in any order.
-//! Rows are read in text and in binary form, and always written in binary. An expiry that is finer than a microsecond
-//! is rounded up, never down: nothing expires earlier at the sink than at the source. A value that the stream left out
-//! because it did not change is a hole, see `rowcodec`.
+//! Rows are read in text and in binary form, and always written in binary. An expiry is rounded up to a whole
+//! microsecond, so nothing expires earlier at the sink than at the source. The stream may omit a large value that did
+//! not change, see `rowcodec`.
 //!
 //! **Revisions.** The column can hold only a UUID. A blank revision is the nil UUID, in both directions. A canonical
 //! UUID is kept. Any other revision (etcd's numbers) becomes the version 5 UUID of its bytes in a fixed namespace.
@@ -23,7 +23,7 @@ use super::shape::{Column, Constraint, Identity, Index, Shape};
 use super::wire::frames::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.
-const REVISIONS: Uuid = Uuid::from_u128(0x9d1c_1f5e_70c6_4f3b_9a56_5a0e_6d2f_b3c1);
+const REVISION_NAMESPACE: Uuid = Uuid::from_u128(0x9d1c_1f5e_70c6_4f3b_9a56_5a0e_6d2f_b3c1);
 /// The earliest finite instant of PostgreSQL, 4714-11-24 BC, in microseconds since 2000.
 const EARLIEST: i64 = -211_813_488_000_000_000;
 /// The first instant that is too late for PostgreSQL, 294277-01-01, in microseconds since 2000.
@@ -33,7 +33,7 @@ const BYTEA: u32 = 17;
 const TIMESTAMPTZ: u32 = 1184;
 const UUID: u32 = 2950;
 
-/// The place of each column of `kv` within a row. All are below 4.
+/// The index of each column of `kv` within a row, from 0 to 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kv {
     key: usize,
@@ -117,7 +117,7 @@ impl Kv {
         }
     }
 
-    /// Reads Teleport's item from `body`, which must have no holes.
+    /// Reads Teleport's item from `body`, which must have no omitted values.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -144,8 +144,8 @@ impl Kv {
         columns.into_iter().for_each(|value| rowcodec::push(out, value));
     }
 
-    /// Converts the row `body` to binary form and appends it to `out`. Servers before version 14 stream text. Holes
-    /// remain.
+    /// Converts the row `body` to binary form and appends it to `out`. Servers before version 14 stream text. Omitted
+    /// values stay omitted.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -176,7 +176,7 @@ impl Kv {
         bytea(columns_of(body)?[self.key])
     }
 
-    /// Whether the row `body` has expired at `now`. False if its expiry is a hole.
+    /// Whether the row `body` has expired at `now`. False if the stream omitted its expiry.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -185,7 +185,7 @@ impl Kv {
         Ok(expires != Value::Unchanged && expires_of(expires)?.is_some_and(|at| at <= now.saturating_sub(EPOCH_MICROS)))
     }
 
-    /// Whether the row `body` ever expires; `None` if its expiry is a hole.
+    /// Whether the row `body` ever expires; `None` if the stream omitted its expiry.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -196,7 +196,7 @@ impl Kv {
         }
     }
 
-    /// Returns the value of the row `body`; `None` if it is a hole.
+    /// Returns the value of the row `body`; `None` if the stream omitted the value.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -208,7 +208,7 @@ impl Kv {
     }
 
     /// Appends the row `body` to `out`, and replaces its key by `key` and its value by `value` if they are given. Each
-    /// column keeps its form (text or binary), and holes remain.
+    /// column keeps its form (text or binary), and omitted values stay omitted.
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
@@ -281,7 +281,7 @@ fn parse_revision(revision: &[u8]) -> Uuid {
     }
     match Uuid::try_parse_ascii(revision) {
         Ok(uuid) if uuid.hyphenated().to_string().as_bytes() == revision => uuid,
-        _ => Uuid::new_v5(&REVISIONS, revision),
+        _ => Uuid::new_v5(&REVISION_NAMESPACE, revision),
     }
 }
 

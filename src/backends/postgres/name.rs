@@ -1,9 +1,9 @@
 //! The name of a table or a sequence, as two strings: its schema, and its name within the schema.
 //!
-//! Where a name must be text (checkpoints, the journal, messages, `tables` of the configuration), [`text`] writes it
-//! and [`TableName`]'s `parse` reads it back. Ordinary names are written as they are, `public.orders`. A part with a
-//! dot or a quote is quoted, as PostgreSQL does it: `a."b.c"` and `"a.b".c` are two tables. Invariant: two different
-//! names never have the same text.
+//! Checkpoints, the journal, messages and the configuration need a name as text. [`text`] writes that form, and
+//! [`TableName`]'s `parse` reads it back. Ordinary names are not quoted: `public.orders`. A part with a dot or a quote
+//! is quoted as in PostgreSQL: `a."b.c"` and `"a.b".c` are two tables. Invariant: two different names never have the
+//! same text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -35,7 +35,7 @@ impl fmt::Display for TableName {
     }
 }
 
-/// Reads what [`text`] writes. The error is empty, because the caller knows what it was reading.
+/// Parses the output of [`text`]. The error has no message: the caller adds one.
 impl FromStr for TableName {
     type Err = ();
 

@@ -13,8 +13,8 @@ use crate::yaml::Secret;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
-/// Hexadecimal digits of the hash that keeps shortened names apart. LIMIT: 32 bits are enough for the handful of
-/// streams of one server.
+/// LIMIT: hexadecimal digits of the hash that keeps shortened names unique. 32 bits are enough for the few streams of
+/// one server.
 const HASH_DIGITS: usize = 8;
 
 /// How a connection authenticates: the values of Teleport's `auth_mode`.
@@ -45,7 +45,7 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the database holds Teleport's audit events. Then `layout` is raw, and `tables` names Teleport's tables.
     pub is_audit: bool,
-    /// Whether siblings of the stream write other keys of the same tables, see [`crate::model::Slice`].
+    /// Whether other streams write other keys of the same tables, see [`crate::model::Slice`].
     pub has_siblings: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
@@ -63,8 +63,8 @@ pub struct Options {
     pub manage_publication: bool,
     /// Limit for WAL that the source keeps for driftless, in bytes.
     pub max_retained: u64,
-    /// Whether a journal on the local disk stores the changes that a slow sink has not taken yet. If so, the source may
-    /// keep up to twice `max_retained` for the slot, as long as the journal makes progress.
+    /// Whether a local journal buffers changes for a slow sink. If so, the slot may retain up to twice `max_retained`,
+    /// as long as the journal makes progress.
     pub relieved: bool,
 }
 
@@ -91,8 +91,8 @@ impl Options {
         }
     }
 
-    /// Returns the layout that decides how a missing database is created. Teleport creates the databases for its items
-    /// and for its audit events in the same way.
+    /// Returns the layout that decides how driftless creates a missing database. An audit database counts as Teleport
+    /// layout, because Teleport creates both alike.
     pub fn database_layout(&self) -> Layout {
         if self.is_audit { Layout::Teleport } else { self.layout }
     }

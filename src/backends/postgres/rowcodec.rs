@@ -6,8 +6,8 @@
 //! numbers are big-endian. A raw key is the key columns in key order, each as a length (u32) and the bytes that it has
 //! in the body. In the Teleport layout it is just the bytes of its only column.
 //!
-//! The server sends `u` for a large value that an UPDATE did not change. Such a column is a hole, and a body with holes
-//! is a patch.
+//! The server omits a large value that an UPDATE did not change, and sends `u` instead. A body with omitted values is a
+//! patch.
 //!
 //! This module interprets no value. Malformed bytes never cause a panic: the result is Corrupt.
 
@@ -20,7 +20,7 @@ use super::shape::Shape;
 pub enum Value<'a> {
     /// NULL.
     Null,
-    /// A hole: the value is the same as in the older row.
+    /// Omitted from the stream, because the update did not change the value.
     Unchanged,
     /// The value in text form, in the server's encoding (UTF-8).
     Text(&'a [u8]),
@@ -29,7 +29,7 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Returns the value's bytes, in either form. `None` for NULL and for a hole.
+    /// Returns the value's bytes, in either form. `None` if the value is NULL or omitted.
     pub fn bytes(self) -> Option<&'a [u8]> {
         match self {
             Self::Text(bytes) | Self::Binary(bytes) => Some(bytes),
@@ -144,7 +144,7 @@ fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// columns outside the key are null.
 ///
 /// # Errors
-/// Corrupt if `body` is not a body of the table, or if a key column is null or a hole.
+/// Corrupt if `body` is not a body of the table, or if a key column is null or omitted.
 pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let columns = Columns::expect(body, shape.columns.len())?;
     // Nearly all keys have their columns in table order, which takes one pass over the body. Other keys take one pass
@@ -207,8 +207,8 @@ pub fn key_columns<'a>(shape: &Shape, key: &'a [u8]) -> impl Iterator<Item = Res
     })
 }
 
-/// Appends `patch` to `out`, with its holes filled from the row `older`. Returns whether no hole is left. If the shapes
-/// differ, columns are matched by name.
+/// Appends `patch` to `out`, taking its omitted values from the row `older`. Returns whether the result has all values.
+/// If the shapes differ, columns are matched by name.
 ///
 /// # Errors
 /// Corrupt if `older` or `patch` is not a body of its shape.
@@ -245,7 +245,7 @@ pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -
 /// the sink has do not count.
 ///
 /// # Errors
-/// Corrupt if one of the rows is not a body of its shape or has a hole, or if a column is text in one row and binary in
+/// Corrupt if a row does not match its shape or has an omitted value. Also if a column is text in one row and binary in
 /// the other.
 pub fn same(source: (&Shape, &[u8]), sink: (&Shape, &[u8])) -> Result<bool> {
     let (shape, body) = source;

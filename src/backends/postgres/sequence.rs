@@ -1,4 +1,4 @@
-//! Presents the values of sequences as rows of a table of their own.
+//! Presents the values of sequences as rows of a virtual table.
 //!
 //! driftless streams, copies and compares them like rows: the key is the sequence's name, the body its last value. A
 //! destination is correct if its sequence is at the source's value or beyond it. So a row of the destination also has
@@ -15,7 +15,7 @@ use super::name::TableName;
 use crate::error::{Error, Result};
 use crate::model::Table;
 
-/// Name of the table of sequences. The `!` marks rows that only accompany changes, see [`Table::goes_along`].
+/// Name of the virtual table of sequences. The `!` marks a virtual table, see [`Table::is_pseudo`].
 pub const TABLE: &str = "!sequences";
 
 /// Returns the table of sequences.
@@ -24,7 +24,7 @@ pub fn table() -> Arc<Table> {
 }
 
 /// The state of a sequence at a server.
-pub struct Standing {
+pub struct SequenceState {
     /// Name of the sequence.
     pub name: TableName,
     /// The last value that the sequence returned; `None` if it has returned none.
@@ -33,7 +33,7 @@ pub struct Standing {
     pub increment: i64,
 }
 
-impl Standing {
+impl SequenceState {
     /// Returns the body of this sequence's row at a destination: last value and increment. `None` if the sequence has
     /// returned no value.
     pub fn body(&self) -> Option<String> {
@@ -43,7 +43,7 @@ impl Standing {
 
 /// Reads the state of the sequences `names` in one statement. Leaves out sequences that do not exist or that the role
 /// may not read.
-pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<Standing>> {
+pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
     const SQL: &str = "select s, t, pg_catalog.pg_sequence_last_value(o), i from (
           select u.s, u.t, c.oid::pg_catalog.regclass as o, q.seqincrement as i
           from unnest($1::text[], $2::text[]) u(s, t) join pg_catalog.pg_namespace n on n.nspname = u.s
@@ -56,15 +56,15 @@ pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<Standi
         let rows = client.query_typed(SQL, &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)]).await?;
         let one = |row: &tokio_postgres::Row| {
             let name = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
-            Ok(Standing { name, last: row.try_get(2)?, increment: row.try_get(3)? })
+            Ok(SequenceState { name, last: row.try_get(2)?, increment: row.try_get(3)? })
         };
         rows.iter().map(one).collect::<Result<_, tokio_postgres::Error>>()
     };
     read.await.map_err(|error| translate(&error, "read the values of sequences"))
 }
 
-/// Whether a destination's sequence is at the source's value or beyond it. Compares the bodies of their rows. A
-/// sequence that the destination lacks counts as covered.
+/// Whether the destination's sequence has reached or passed the source's value. `source` and `sink` are row bodies.
+/// True if the destination lacks the sequence.
 ///
 /// # Errors
 /// Corrupt if a body is invalid.
@@ -75,7 +75,8 @@ pub fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
     let number = |text: &str| text.parse::<i64>().ok();
     let read = || {
         let sink = std::str::from_utf8(sink).ok()?;
-        // A topic holds no increment. By default, only sequences that count down have negative values.
+        // Rows from a Kafka topic have no increment, so use the value's sign: by default, only descending sequences are
+        // negative.
         let (last, increment) = sink.split_once(' ').unwrap_or((sink, sink));
         Some((number(std::str::from_utf8(source).ok()?)?, number(last)?, number(increment)?))
     };

@@ -72,8 +72,8 @@ impl Settings for Options {
         (self.conn_string == settings_of::<Self>(other)?.conn_string).then_some("database")
     }
 
-    /// There is a single lane because `TRUNCATE` changes all rows at once. Also, an update may change a row's key and
-    /// omit large values. The sink takes these from the old row, which another lane might write.
+    /// A PostgreSQL source needs a single lane, because `TRUNCATE` changes all rows at once. Also, an update may change
+    /// a row's key and omit large values. The sink reads them from the old row, which another lane might write.
     fn traits(&self) -> SourceTraits {
         let one_lane = Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
         let extent = self.tables.iter().map(|table| format!("table {table:?}")).collect();
@@ -92,7 +92,7 @@ impl Settings for Options {
     }
 }
 
-/// Returns the value of `auth_mode` that means `wanted`; `None` for the default.
+/// Returns the name of a mode as written in `auth_mode`; `None` for the default.
 fn mode_name(wanted: AuthMode) -> Option<&'static str> {
     AUTH_MODES.iter().find(|(name, mode)| *mode == wanted && !name.is_empty()).map(|(name, _)| *name)
 }
@@ -125,7 +125,7 @@ fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>>
         );
     }
     if !tables.is_empty() && tables.iter().all(|table| table.starts_with('!')) {
-        return Err(keys.wrong("tables", "only leaves tables out; also name the tables to copy, such as \"public.*\""));
+        return Err(keys.wrong("tables", "has only exclusions; also name the tables to copy, such as \"public.*\""));
     }
     Ok(tables)
 }

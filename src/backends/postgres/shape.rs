@@ -29,7 +29,7 @@ pub struct Shape {
     pub name: String,
     /// The table's object id at the server from which the shape was read; 0 if unknown.
     pub oid: u32,
-    /// Whether bodies and keys are in binary form, not in text form. The choice is the same for all tables of a source.
+    /// Whether bodies and keys are in binary form, not in text form. All tables of a source use the same form.
     pub binary: bool,
     /// Whether other servers can read the binary form of every column, because it holds no object ids of user-defined
     /// types.
@@ -52,16 +52,15 @@ pub struct Shape {
     pub identity_index: Option<String>,
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
-    /// File numbers (`relfilenode`) of the table if a statement has rewritten all rows, otherwise empty. A rewrite
-    /// moves the value of [`Column::older`] into the rows. `None` in a shape from an earlier release.
+    /// File numbers (`relfilenode`) of the table if it has ever been rewritten, otherwise empty. A rewrite stores the
+    /// value of [`Column::older`] in the rows. `None` if an earlier release recorded the shape.
     pub rewritten: Option<String>,
-    /// Fingerprint of how the stream's publication publishes the table, see
-    /// [`super::admin::publication::State::fingerprint`]. Set only if the table was just read from a server, for a
-    /// stream.
+    /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Not
+    /// serialized: set only when a stream's table is read from the catalog.
     #[serde(skip)]
     pub published: String,
-    /// Object id and file number of the table, and object id of its TOAST table (0 for none). For a partitioned table,
-    /// those of one partition. Set only if the table was just read from a server.
+    /// Object id and file number of the table, and object id of its TOAST table (0 for none). A partitioned table uses
+    /// one of its partitions. Not serialized.
     #[serde(skip)]
     pub heap: [u32; 3],
     /// Storage parameters (`fillfactor='90'`), separated by commas; empty for none.
@@ -79,7 +78,7 @@ pub struct Shape {
     /// Indexes whose build has failed (`pg_index.indisvalid`). They are not copied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub invalid: Vec<String>,
-    /// Sequences that columns own or draw from, including those of identity columns.
+    /// Sequences that columns own or use in their defaults, including those of identity columns.
     pub sequences: Vec<Sequence>,
     /// Extensions whose functions, operators or types the definition uses: name and schema, both not quoted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -110,12 +109,11 @@ pub struct Column {
     pub identity: Option<char>,
     /// The column's default, as an SQL expression.
     pub default: Option<String>,
-    /// The column's value in rows that are older than the column, in text form. Set only if the server keeps that value
-    /// in its catalog (`pg_attribute.attmissingval`). It may differ from the column's current default.
+    /// The column's value, as text, in rows that existed before the column was added (`pg_attribute.attmissingval`).
+    /// `None` if the catalog has no such value. It may differ from the column's current default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub older: Option<String>,
-    /// `pg_attribute.xmin`: the last transaction that altered the column. Set only if the table was just read from a
-    /// server.
+    /// The last transaction that altered the column (`pg_attribute.xmin`). Not serialized.
     #[serde(skip)]
     pub altered: u32,
     /// The collation, qualified and quoted, if it differs from that of the type.
@@ -131,11 +129,10 @@ pub struct Column {
     pub sendable: bool,
     /// The type's output function, qualified and quoted. It returns the text form.
     pub output: String,
-    /// The type's send function, qualified and quoted. It returns the binary form. Set only if the table was just read
-    /// from a server.
+    /// The type's send function, qualified and quoted. It returns the binary form. Not serialized.
     #[serde(skip)]
     pub send: Option<String>,
-    /// For a domain, its base type, qualified and quoted. Set only if the table was just read from a server.
+    /// For a domain, its base type, qualified and quoted. Not serialized.
     #[serde(skip)]
     pub domain_over: Option<String>,
     /// `pg_type.typcategory` of the type or, for a domain, of its base type.
@@ -195,7 +192,7 @@ pub struct Index {
     pub definition: String,
 }
 
-/// A sequence that a column draws from.
+/// A sequence that a column uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sequence {
@@ -203,7 +200,7 @@ pub struct Sequence {
     pub schema: String,
     /// Name, not quoted.
     pub name: String,
-    /// Name of the column that draws from the sequence.
+    /// Name of the column that uses the sequence.
     pub column: String,
     /// Whether the sequence is part of an identity column, and created with it.
     pub identity: bool,
@@ -269,8 +266,8 @@ impl Default for UserTypeKind {
 }
 
 impl Column {
-    /// Returns an SQL expression for the column's text form, as the stream has it. For some types a cast to text gives
-    /// another result (`true` for `t`, trailing blanks cut).
+    /// Returns an SQL expression for the column's text form, as the stream sends it. A plain cast to text would differ
+    /// for some types: it gives `true` for `t`, and cuts trailing blanks.
     pub fn as_text(&self) -> String {
         format!("pg_catalog.textin({}({}))", self.output, self.plain())
     }

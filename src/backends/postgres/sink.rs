@@ -8,13 +8,13 @@
 pub mod beat;
 pub mod build;
 pub mod claim;
+pub mod dry_run;
 pub mod forget;
-pub mod held;
 pub mod indexes;
 pub mod ledger;
 mod names;
+pub mod ownership;
 pub mod preflight;
-pub mod rehearse;
 pub mod teleport;
 
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const SHARE: usize = 8;
 pub struct PgSink {
     destination: Arc<Destination>,
     beats: beat::Beats,
-    /// The session that has last read a stream's record.
+    /// An idle session, which `inspect` reuses.
     spare: Spare<Session>,
 }
 

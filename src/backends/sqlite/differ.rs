@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::follow::Feed;
-use super::log::{Place, Seen};
+use super::log::{LogPosition, Seen};
 use super::options::Options;
 use super::reader::Reader;
 use super::rows::Rows;
@@ -36,9 +36,9 @@ use crate::model::{Batch, Op, Position, Steps, Table};
 /// LIMIT: the most items of a backend without a log. About 150 bytes are remembered for each.
 const KEYS: usize = 2_000_000;
 const PAGE: usize = 1 << 18;
-const PACE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Stands for the digest of a key that another reader has read, but no pass yet.
+/// The placeholder digest of a key that a copy or a repair has read before any pass did.
 const UNSEEN: u64 = 0;
 
 /// The keys of the table, each with the digest of its row. Shared with the other readers of the table.
@@ -62,7 +62,7 @@ pub(super) fn refuse_many(items: usize) -> Result<()> {
     )))
 }
 
-/// Adds the keys of `rows`, which another reader has read. Returns true if a key is new, so that another pass is
+/// Adds the keys of `rows`, which a copy or a repair has read. Returns true if a key is new, so that another pass is
 /// needed.
 pub(super) fn note(keys: &Keys, rows: &Rows) -> bool {
     let (mut keys, mut news) = (locked(keys), false);
@@ -144,7 +144,7 @@ fn read(reader: &Reader, after: &mut Option<Option<Vec<u8>>>) -> Result<Option<R
         Some(Some(key)) => Some(key.clone()),
         None => None,
     };
-    let page = Page::behind(from);
+    let page = Page::starting_after(from);
     let (rows, ended) = reader.read("compare table kv", |view| page.read(view, PAGE))?;
     *after = Some(if ended { None } else { rows.iter().last().map(|(key, _)| key.to_vec()) });
     Ok(Some(rows))
@@ -174,7 +174,7 @@ pub(super) struct Differ {
     generation: u64,
     digests: Digests,
     boundary: Position,
-    behind: u64,
+    since_mark: u64,
     pass: Option<Pass>,
     rest_until: Instant,
     pending: VecDeque<Change>,
@@ -186,7 +186,7 @@ impl Differ {
         shared: Shared,
         file: FileId,
         generation: u64,
-        place: Place,
+        cursor: LogPosition,
         digests: Digests,
         fill: usize,
     ) -> Self {
@@ -199,8 +199,8 @@ impl Differ {
             file,
             generation,
             digests,
-            boundary: Position::at(place.text()),
-            behind: 0,
+            boundary: Position::at(cursor.text()),
+            since_mark: 0,
             pass: None,
             rest_until: Instant::now(),
             pending: VecDeque::new(),
@@ -214,11 +214,11 @@ impl Differ {
         }
         let before = self.reader.look()?;
         if before.file != self.file {
-            return Err(self.shared.lose("the file was replaced while driftless followed it"));
+            return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
         }
         let digests = &self.digests;
         let mut known = self.shared.lock();
-        if digests.signature.as_ref() == Some(&before) && known.wanted <= digests.pass && !known.unsure {
+        if digests.signature.as_ref() == Some(&before) && known.wanted <= digests.pass && !known.needs_pass {
             return Ok(false);
         }
         if Instant::now() < self.rest_until {
@@ -226,7 +226,7 @@ impl Differ {
         }
         known.started = digests.pass + 1;
         known.settled = None;
-        known.unsure = false;
+        known.needs_pass = false;
         // Since this tail began, a pin may have stored its own digests under the same pass number. No later tail may
         // use them.
         known.digests = None;
@@ -241,10 +241,10 @@ impl Differ {
         digests.pass += 1;
         digests.signature = (after == pass.before && after.is_settled()).then_some(after);
         let spent = pass.begun.elapsed();
-        self.rest_until = Instant::now() + PACE.max(spent * 10);
+        self.rest_until = Instant::now() + MIN_PAUSE.max(spent * 10);
         let seen = Seen { at: now(), counter: pass.before.counter(), first: None };
-        self.boundary = Position::at(Place { id: digests.pass, seen: Some(seen), ..Place::BEFORE }.text());
-        self.behind = 0;
+        self.boundary = Position::at(LogPosition { id: digests.pass, seen: Some(seen), ..LogPosition::BEFORE }.text());
+        self.since_mark = 0;
         batch.mark(self.boundary.clone());
         self.shared.lock().settled = digests.signature.clone().map(|signature| (signature, digests.pass));
     }
@@ -270,16 +270,16 @@ impl Feed for Differ {
         if self.pending.is_empty() && !ended {
             return Ok(false);
         }
-        // Everything that can fail comes before the batch is begun, because a retry uses the same batch.
+        // Do everything that can fail before `batch.begin`, because a retry uses the same batch.
         let after = if ended { Some(self.reader.look()?) } else { None };
-        batch.begin(&partition(self.file, self.generation), self.boundary.plus(self.behind), Steps::Ordinal);
+        batch.begin(&partition(self.file, self.generation), self.boundary.plus(self.since_mark), Steps::Ordinal);
         let table = batch.table(&self.table);
         while batch.bytes() < self.fill
             && let Some((op, key, body)) = self.pending.pop_front()
         {
             batch.push(op, false, table, &key, &body, 0);
         }
-        self.behind += batch.len() as u64;
+        self.since_mark += batch.len() as u64;
         if let Some(after) = after.filter(|_| self.pending.is_empty()) {
             self.end(batch, after);
         }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
-use crate::backends::endpoint::{Endpoint, Side, Special};
+use crate::backends::endpoint::{Endpoint, Extension, Side};
 use crate::backends::sqlite::check;
 use crate::backends::sqlite::open::locate;
 use crate::backends::sqlite::{BACKEND, Options, Role, SqliteSink, SqliteSource, SqliteStore};
@@ -21,7 +21,7 @@ pub(super) fn open(options: &Options, side: Side) -> Result<Endpoint> {
         Side::Sink => (None, Some(Arc::new(SqliteSink::open(options)?) as Arc<dyn Sink>)),
     };
     let place = format!("sqlite {}", options.file().display());
-    let special = Arc::new(SqliteSide { options: options.clone(), role });
+    let extension = Arc::new(SqliteSide { options: options.clone(), role });
     Ok(Endpoint {
         backend: BACKEND,
         layout: Layout::Teleport,
@@ -30,17 +30,17 @@ pub(super) fn open(options: &Options, side: Side) -> Result<Endpoint> {
         followed: store.clone(),
         store,
         place,
-        special,
+        extension,
     })
 }
 
-/// Answers the questions that only the SQLite backend can answer, for one file.
+/// The SQLite-specific operations of an endpoint, for one file.
 struct SqliteSide {
     options: Options,
     role: Role,
 }
 
-impl Special for SqliteSide {
+impl Extension for SqliteSide {
     /// Returns the device and inode number of the file. All links to the file share them.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let identity = locate(&self.options, self.role).map(|_| {

@@ -9,7 +9,7 @@ use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
 use super::fault::fault;
-use super::log::{Event, Look, Place};
+use super::log::{Event, LogPosition, LogState};
 use super::reader::View;
 use super::rows::{Key, Rows};
 use super::time;
@@ -21,14 +21,14 @@ const ATTEMPT: &str = "read table events";
 /// LIMIT: the most events of a page. Reading them takes a few milliseconds, and Teleport may be waiting to write.
 const PAGE_EVENTS: usize = 4096;
 
-/// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `place`. `now`: our clock,
+/// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `cursor`. `now`: our clock,
 /// in nanoseconds.
-pub fn look(view: &View<'_>, place: &Place, now: i128) -> Result<Look> {
+pub fn look(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
     if !view.has_events {
         return Err(Error::refused(format!("{ATTEMPT}: it is missing, so the file is not a Teleport backend")));
     }
     let (first, last) = (first(view)?, last(view)?);
-    let here = event(view, "select id, created from events where id = ?1", [signed(place.id)?])?;
+    let here = event(view, "select id, created from events where id = ?1", [signed(cursor.id)?])?;
     // If another pipeline copies into this file, its commits raise the file's change counter, too. Then table
     // `driftless_lane` has a row.
     let is_true = |sql| view.connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, bool>(0));
@@ -37,10 +37,10 @@ pub fn look(view: &View<'_>, place: &Place, now: i128) -> Result<Look> {
             && is_true("select exists (select 1 from driftless_lane where stream not like '!%')")?)
     };
     let counts = !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
-    let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(place.id)?])?;
-    Ok(Look {
+    let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(cursor.id)?])?;
+    Ok(LogState {
         ends: first.zip(last),
-        at_place: here.map(|event| event.created),
+        created_at_position: here.map(|event| event.created),
         next: next.map(|event| event.id),
         counter: view.inside.counter(),
         counts,
@@ -63,15 +63,15 @@ pub struct Page {
     /// For each event, the row of its key, or a delete if the key has no row.
     pub rows: Rows,
     /// The last event that was read. If there was none, the position at which the page began.
-    pub upto: Place,
+    pub upto: LogPosition,
     /// Whether the log ends at `upto`.
     pub ended: bool,
-    /// Whether the log has later events, but not the one with the next id after `upto`.
-    pub hole: bool,
+    /// Whether the event ids have a gap right after `upto`.
+    pub gap: bool,
 }
 
-/// Reads the events after `place` and the rows of their keys, up to about `fill` bytes.
-pub fn page(view: &View<'_>, place: &Place, look: &Look, fill: usize) -> Result<Page> {
+/// Reads the events after `cursor` and the rows of their keys, up to about `fill` bytes.
+pub fn page(view: &View<'_>, cursor: &LogPosition, look: &LogState, fill: usize) -> Result<Page> {
     let failed = |error| fault(ATTEMPT, error);
     let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
     let mut row = view.connection.prepare_cached(&sql).map_err(failed)?;
@@ -79,15 +79,19 @@ pub fn page(view: &View<'_>, place: &Place, look: &Look, fill: usize) -> Result<
         .connection
         .prepare_cached("select id, created, kv_key from events where id > ?1 order by id")
         .map_err(failed)?;
-    let mut found = log.query([signed(place.id)?]).map_err(failed)?;
+    let mut found = log.query([signed(cursor.id)?]).map_err(failed)?;
     let end = look.ends.map_or(0, |(_, last)| last.id);
-    let mut page =
-        Page { rows: Rows::default(), upto: Place { seen: None, ..*place }, ended: end <= place.id, hole: false };
+    let mut page = Page {
+        rows: Rows::default(),
+        upto: LogPosition { seen: None, ..*cursor },
+        ended: end <= cursor.id,
+        gap: false,
+    };
     while page.rows.bytes() < fill && page.rows.len() < PAGE_EVENTS {
         let Some(event) = found.next().map_err(failed)? else { break };
         let Event { id, created } = decode(event)?;
         if id != page.upto.id + 1 {
-            page.hole = true;
+            page.gap = true;
             break;
         }
         let (ValueRef::Text(key) | ValueRef::Blob(key)) = event.get_ref(2).map_err(failed)? else {
@@ -99,7 +103,7 @@ pub fn page(view: &View<'_>, place: &Place, look: &Look, fill: usize) -> Result<
             None => page.rows.add_gone(key),
         }
         page.rows.date(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
-        page.upto = Place { id, created, seen: None };
+        page.upto = LogPosition { id, created, seen: None };
         page.ended = id == end;
     }
     Ok(page)

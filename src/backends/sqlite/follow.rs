@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::events::{self, Page};
-use super::log::{Look, Place, Seen, Verdict, judge};
+use super::log::{LogPosition, LogState, Seen, Verdict, judge};
 use super::options::Options;
 use super::reader::{Reader, View};
 use super::source::{Shared, partition};
@@ -24,9 +24,9 @@ use crate::model::{Batch, PartitionId, Position, Steps, Table};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the end
 /// of the log was last seen. After a restart, that time must be recent.
-const REMIND_EVERY: Duration = Duration::from_secs(60);
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 /// How long the tail retries if it cannot read the file, before it reports the error.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_FOR: Duration = Duration::from_secs(10);
 /// How long SQLite waits for the lock on the file. After that, [`Feed::next`] checks whether it should stop.
 const LOCK_WAIT: Duration = Duration::from_millis(50);
 
@@ -48,7 +48,7 @@ pub(super) trait Feed: Send {
                 Ok(false) => troubled = None,
                 // A writer is in the middle of its commit, or the file is being replaced.
                 Err(error) if error.fault() == Fault::Transient => {
-                    if troubled.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+                    if troubled.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
                         return Err(error);
                     }
                 }
@@ -70,10 +70,10 @@ pub(super) struct Follower {
     file: FileId,
     generation: u64,
     /// The last event that was read.
-    cursor: Place,
-    /// The position of the last mark. `behind` is the number of changes that were read after it.
+    cursor: LogPosition,
+    /// The last position from which a tail can resume. `since_mark` counts the changes that were read after it.
     boundary: Position,
-    behind: u64,
+    since_mark: u64,
     /// When the log was last seen to end at `cursor`.
     looked: Option<Instant>,
     /// The signature of the file at the time `looked`, if it is known.
@@ -82,7 +82,7 @@ pub(super) struct Follower {
     /// The id of the oldest event at the last read.
     first: Option<u64>,
     marked: Instant,
-    /// The partition whose end must be sent next, and the position of its last mark.
+    /// The partition of the previous log generation, and its last position. Set until the tail has sent its end.
     ended: Option<(PartitionId, Position)>,
 }
 
@@ -92,12 +92,12 @@ impl Follower {
         shared: Shared,
         file: FileId,
         generation: u64,
-        place: Place,
+        cursor: LogPosition,
         fill: usize,
     ) -> Self {
         // Only the wall clock tells how long ago an earlier process saw the end of the log. If the clock was set back
         // in the meantime, that duration is unknown.
-        let looked = place.seen.and_then(|seen| {
+        let looked = cursor.seen.and_then(|seen| {
             let ago = u64::try_from(now() - seen.at).ok()?;
             Instant::now().checked_sub(Duration::from_nanos(ago))
         });
@@ -109,12 +109,12 @@ impl Follower {
             every: options.watch_every,
             file,
             generation,
-            cursor: place,
-            boundary: Position::at(place.text()),
-            behind: 0,
+            cursor,
+            boundary: Position::at(cursor.text()),
+            since_mark: 0,
             looked,
             signature: None,
-            counter: place.seen.map(|seen| seen.counter),
+            counter: cursor.seen.map(|seen| seen.counter),
             first: None,
             marked: Instant::now(),
             ended: None,
@@ -125,13 +125,13 @@ impl Follower {
     pub(super) fn prove(&self, reader: &Reader) -> Result<()> {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
         if let Verdict::Lost(why) = verdict {
-            return Err(self.shared.lose(why));
+            return Err(self.shared.position_lost(why));
         }
         self.publish();
         Ok(())
     }
 
-    fn judge(&self, view: &View<'_>) -> Result<(Look, Verdict)> {
+    fn judge(&self, view: &View<'_>) -> Result<(LogState, Verdict)> {
         let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
         let look = events::look(view, &self.cursor, now())?;
         Ok((look, judge(&self.cursor, elapsed, &look)))
@@ -139,23 +139,25 @@ impl Follower {
 
     /// Moves the changes of `page` into `batch`. Returns true if the batch has something to send.
     fn take(&mut self, page: &Page, stable: Option<Signature>, counter: u32, batch: &mut Batch) -> Result<bool> {
-        if page.hole {
-            return Err(self.shared.lose("changes are missing in the log after the last one that driftless read"));
+        if page.gap {
+            return Err(self
+                .shared
+                .position_lost("changes are missing in the log after the last one that driftless read"));
         }
-        let base = self.boundary.plus(self.behind);
+        let base = self.boundary.plus(self.since_mark);
         let news = page.rows.len();
         if news > 0 {
             batch.begin(&partition(self.file, self.generation), base.clone(), Steps::Ordinal);
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
             self.cursor = page.upto;
-            self.behind += news as u64;
+            self.since_mark += news as u64;
         }
         if page.ended {
             self.see(counter);
             self.looked = Some(Instant::now());
             self.signature = stable;
-            if self.behind > 0 {
+            if self.since_mark > 0 {
                 if news == 0 {
                     batch.begin(&partition(self.file, self.generation), base, Steps::Ordinal);
                 }
@@ -167,8 +169,8 @@ impl Follower {
         self.publish();
         // Teleport also commits when it only trims the log. Then there is no new event, but it may be time to send the
         // position again.
-        let due = page.ended && self.marked.elapsed() >= REMIND_EVERY;
-        Ok(news > 0 || due && self.remind(batch, counter))
+        let due = page.ended && self.marked.elapsed() >= KEEPALIVE_EVERY;
+        Ok(news > 0 || due && self.keepalive(batch, counter))
     }
 
     /// Notes that the log ends at the cursor now. `counter`: the file's change counter.
@@ -178,17 +180,17 @@ impl Follower {
         self.cursor.seen = Some(Seen { at, counter, first: self.first });
     }
 
-    /// Marks the cursor in `batch` as a position from which a tail can resume. The log ends there now.
+    /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
     fn mark(&mut self, batch: &mut Batch, counter: u32) {
         self.see(counter);
         self.boundary = Position::at(self.cursor.text());
-        self.behind = 0;
+        self.since_mark = 0;
         self.marked = Instant::now();
         batch.mark(self.boundary.clone());
     }
 
-    fn remind(&mut self, batch: &mut Batch, counter: u32) -> bool {
-        if self.behind > 0 {
+    fn keepalive(&mut self, batch: &mut Batch, counter: u32) -> bool {
+        if self.since_mark > 0 {
             return false;
         }
         batch.begin(&partition(self.file, self.generation), self.boundary.clone(), Steps::Ordinal);
@@ -202,7 +204,7 @@ impl Follower {
     fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;
-        self.cursor = Place { seen: Some(Seen { at: now(), counter, first: Some(1) }), ..Place::BEFORE };
+        self.cursor = LogPosition { seen: Some(Seen { at: now(), counter, first: Some(1) }), ..LogPosition::BEFORE };
         self.boundary = Position::at(self.cursor.text());
         self.looked = Some(Instant::now());
         self.signature = None;
@@ -216,7 +218,7 @@ impl Follower {
     fn publish(&self) {
         let mut known = self.shared.lock();
         known.generation = self.generation;
-        known.place = Some((self.cursor, self.looked));
+        known.cursor = Some((self.cursor, self.looked));
     }
 }
 
@@ -229,18 +231,18 @@ impl Feed for Follower {
         }
         let signature = self.reader.look()?;
         if signature.file != self.file {
-            return Err(self.shared.lose("the file was replaced while driftless followed it"));
+            return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
         }
         if self.signature.as_ref() == Some(&signature) {
             // There was no commit since the end of the log was seen, so the log still ends there.
             self.looked = Some(Instant::now());
             self.publish();
-            return Ok(self.marked.elapsed() >= REMIND_EVERY && self.remind(batch, signature.counter()));
+            return Ok(self.marked.elapsed() >= KEEPALIVE_EVERY && self.keepalive(batch, signature.counter()));
         }
         let (verdict, page, stable, counter, first) = self.reader.read("follow the log", |view| {
             let (look, verdict) = self.judge(view)?;
             let page = match verdict {
-                Verdict::GoesOn => Some(events::page(view, &self.cursor, &look, self.fill)?),
+                Verdict::Continues => Some(events::page(view, &self.cursor, &look, self.fill)?),
                 _ => None,
             };
             // The file's signature, if nothing was committed while the transaction began.
@@ -249,19 +251,21 @@ impl Feed for Follower {
             Ok((verdict, page, stable, view.inside.counter(), first))
         })?;
         if self.counter.is_some_and(|last| counter.wrapping_sub(last).cast_signed() < 0) {
-            return Err(self.shared.lose("the file was set back to an older state while driftless followed it"));
+            return Err(self
+                .shared
+                .position_lost("the file was set back to an older state while driftless followed it"));
         }
         (self.counter, self.first) = (Some(counter), first);
         match verdict {
-            Verdict::Lost(why) => Err(self.shared.lose(why)),
-            Verdict::Emptied if self.behind > 0 => Err(self
+            Verdict::Lost(why) => Err(self.shared.position_lost(why)),
+            Verdict::Emptied if self.since_mark > 0 => Err(self
                 .shared
-                .lose("Teleport emptied its change log (table `events`) before driftless had read all of it")),
+                .position_lost("Teleport emptied its change log (table `events`) before driftless had read all of it")),
             Verdict::Emptied => {
                 self.begin_generation(counter, batch);
                 Ok(true)
             }
-            Verdict::GoesOn => {
+            Verdict::Continues => {
                 let page = page.ok_or_else(|| Error::bug("follow a SQLite log: its new events must be read first"))?;
                 self.take(&page, stable, counter, batch)
             }

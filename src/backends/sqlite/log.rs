@@ -21,8 +21,8 @@ use super::time;
 
 const SECOND: i128 = 1_000_000_000;
 
-/// If driftless saw the end of the log no longer ago than this, an empty or restarted log proves that nothing was
-/// missed. LIMIT: half of the ten minutes for which Teleport keeps rows, because clocks may differ.
+/// If driftless saw the end of the log within this time, Teleport cannot have trimmed an unread event yet. LIMIT: half
+/// of the ten minutes for which Teleport keeps rows, because clocks may differ.
 pub const FRESH: i128 = 300 * SECOND;
 
 /// The age from which Teleport may have removed a row. LIMIT: ten minutes, less half a minute, because clocks may
@@ -47,28 +47,28 @@ pub struct Seen {
 /// A position in the log, right after one row. Its text is `<id>/<created>`. If driftless has seen the log end there,
 /// `/<when>/<counter>/<first>` follows. Each part has a fixed width, so that positions sort by bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct LogPosition {
     /// The id of the row; 0 before the first row.
     pub id: u64,
     /// When that row was created, in nanoseconds.
     pub created: i128,
-    /// When the log was last known to end here.
+    /// When driftless last saw the log end at this position, and the file's state at that time.
     pub seen: Option<Seen>,
 }
 
-impl Place {
+impl LogPosition {
     /// The position before the first row of a generation.
     pub const BEFORE: Self = Self { id: 0, created: time::FIRST, seen: None };
 
     /// Returns the position as text, in the form that a checkpoint stores.
     pub fn text(&self) -> String {
-        let place = format!("{:020}/{}", self.id, time::fixed(self.created));
+        let cursor = format!("{:020}/{}", self.id, time::fixed(self.created));
         match self.seen {
             Some(Seen { at, counter, first }) => {
                 let first = first.map(|first| format!("/{first:020}")).unwrap_or_default();
-                format!("{place}/{}/{counter:08x}{first}", time::fixed(at))
+                format!("{cursor}/{}/{counter:08x}{first}", time::fixed(at))
             }
-            None => place,
+            None => cursor,
         }
     }
 
@@ -86,8 +86,8 @@ impl Place {
             }
             _ => return None,
         };
-        let place = Self { id: id.parse().ok()?, created: time::parse(created.as_bytes())?, seen };
-        (place.text() == text).then_some(place)
+        let cursor = Self { id: id.parse().ok()?, created: time::parse(created.as_bytes())?, seen };
+        (cursor.text() == text).then_some(cursor)
     }
 }
 
@@ -102,16 +102,16 @@ pub struct Event {
 
 /// What one read transaction has found out about the log, so that [`judge`] can decide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct LogState {
     /// The oldest row and the newest; `None` if the log is empty.
     pub ends: Option<(Event, Event)>,
     /// When the row at our position was created, if it still exists.
-    pub at_place: Option<i128>,
+    pub created_at_position: Option<i128>,
     /// The id of the first row after our position.
     pub next: Option<u64>,
     /// The file's change counter. In WAL mode not every commit raises it, but only a restore lowers it.
     pub counter: u32,
-    /// Whether each commit raises the counter, and driftless itself commits nothing to this file.
+    /// Whether `counter` counts exactly Teleport's commits. False in WAL mode, and if driftless writes to this file.
     pub counts: bool,
     /// When the transaction began, by our clock, in nanoseconds.
     pub now: i128,
@@ -121,18 +121,18 @@ pub struct Look {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing was missed: the log holds everything after our position.
-    GoesOn,
+    Continues,
     /// Teleport emptied the idle log after we had read all of it: the log goes on in a new generation, from its first
     /// row.
     Emptied,
-    /// Changes may have been missed, for this reason.
+    /// driftless may have missed changes. Holds the reason.
     Lost(&'static str),
 }
 
-/// Decides whether the log still has every change after `place`. `elapsed`: nanoseconds since the log was last known to
-/// end at `place`; `None` if it never was.
-pub fn judge(place: &Place, elapsed: Option<i128>, look: &Look) -> Verdict {
-    if let Some(seen) = place.seen {
+/// Decides whether the log still has every change after `cursor`. `elapsed`: nanoseconds since the log was last known
+/// to end at `cursor`; `None` if it never was.
+pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Verdict {
+    if let Some(seen) = cursor.seen {
         // The counter wraps around. So growth by more than half of its range means that the file was set back.
         if look.counter.wrapping_sub(seen.counter).cast_signed() < 0 {
             return Verdict::Lost("the file was set back to an older state");
@@ -141,40 +141,40 @@ pub fn judge(place: &Place, elapsed: Option<i128>, look: &Look) -> Verdict {
     let fresh = elapsed.is_some_and(|elapsed| (0..FRESH).contains(&elapsed));
     let Some((first, last)) = look.ends else {
         return match fresh {
-            true if is_changed_by_hand(place, look) => Verdict::Lost(BY_HAND),
-            true if place.id == 0 => Verdict::GoesOn,
-            true if look.now - place.created >= IDLE => Verdict::Emptied,
+            true if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
+            true if cursor.id == 0 => Verdict::Continues,
+            true if look.now - cursor.created >= IDLE => Verdict::Emptied,
             true => Verdict::Lost("the log was emptied although its rows were less than ten minutes old"),
             false => Verdict::Lost("the log is empty, and may have been emptied while driftless was not reading it"),
         };
     };
-    if place.id > 0 && look.at_place == Some(place.created) {
+    if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
         return match look.next {
-            Some(next) if next != place.id + 1 => {
+            Some(next) if next != cursor.id + 1 => {
                 Verdict::Lost("changes are missing in the log after the last one that driftless read")
             }
-            _ if is_changed_by_hand(place, look) => Verdict::Lost(BY_HAND),
-            _ => Verdict::GoesOn,
+            _ if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
+            _ => Verdict::Continues,
         };
     }
-    if look.at_place.is_none() && first.id == place.id + 1 {
-        return if is_changed_by_hand(place, look) {
+    if look.created_at_position.is_none() && first.id == cursor.id + 1 {
+        return if is_changed_by_hand(cursor, look) {
             Verdict::Lost(BY_HAND)
-        } else if fresh || (place.id > 0 && first.created - place.created < IDLE) {
-            Verdict::GoesOn
+        } else if fresh || (cursor.id > 0 && first.created - cursor.created < IDLE) {
+            Verdict::Continues
         } else {
             Verdict::Lost("the log may have been emptied and started again while driftless was not reading it")
         };
     }
-    if fresh && first.id == 1 && first.created - place.created >= IDLE {
+    if fresh && first.id == 1 && first.created - cursor.created >= IDLE {
         return Verdict::Emptied;
     }
-    Verdict::Lost(if first.id > place.id {
+    Verdict::Lost(if first.id > cursor.id {
         "the log no longer has the changes after the last one that driftless read"
-    } else if last.created < place.created {
+    } else if last.created < cursor.created {
         "the log is older than the last change that driftless read: the file was restored"
-    } else if look.at_place.is_some() {
-        "the log has another change in place of the last one that driftless read"
+    } else if look.created_at_position.is_some() {
+        "the last change that driftless read was replaced in the log by a different one"
     } else {
         "the log started again before driftless had read all of it"
     })
@@ -184,14 +184,14 @@ const BY_HAND: &str = "the file was changed without an event, for example with `
 
 /// Returns whether rows were changed without an event: since the end of the log was seen, there were more commits than
 /// added and removed events.
-fn is_changed_by_hand(place: &Place, look: &Look) -> bool {
-    let Some(seen) = place.seen.filter(|_| look.counts) else { return false };
+fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
+    let Some(seen) = cursor.seen.filter(|_| look.counts) else { return false };
     let explained = match (look.ends, seen.first) {
-        (None, _) if place.id == 0 => 0,
+        (None, _) if cursor.id == 0 => 0,
         (None, _) => return false,
-        (Some((first, last)), Some(before)) => (last.id + first.id).saturating_sub(place.id + before),
+        (Some((first, last)), Some(before)) => (last.id + first.id).saturating_sub(cursor.id + before),
         // An old row is still there. Teleport removes all old rows at once, so it has removed none.
-        (Some((first, last)), None) if first.created < seen.at - OLD => last.id.saturating_sub(place.id),
+        (Some((first, last)), None) if first.created < seen.at - OLD => last.id.saturating_sub(cursor.id),
         (Some(_), None) => return false,
     };
     u64::from(look.counter.wrapping_sub(seen.counter)) > explained
@@ -205,16 +205,16 @@ mod tests {
     const T: i128 = 1_775_044_800 * SECOND;
     const MINUTE: i128 = 60 * SECOND;
 
-    fn place(id: u64, created: i128) -> Place {
-        Place { id, created, seen: None }
+    fn cursor(id: u64, created: i128) -> LogPosition {
+        LogPosition { id, created, seen: None }
     }
 
     /// Returns what a read at the time `now` finds out about a log with these rows (id, created). `from`: our position.
-    fn look(from: &Place, rows: &[(u64, i128)], now: i128) -> Look {
+    fn look(from: &LogPosition, rows: &[(u64, i128)], now: i128) -> LogState {
         let event = |&(id, created): &(u64, i128)| Event { id, created };
-        Look {
+        LogState {
             ends: rows.first().zip(rows.last()).map(|(first, last)| (event(first), event(last))),
-            at_place: rows.iter().find(|row| row.0 == from.id).map(|row| row.1),
+            created_at_position: rows.iter().find(|row| row.0 == from.id).map(|row| row.1),
             next: rows.iter().map(|row| row.0).find(|id| *id > from.id),
             counter: 9,
             counts: false,
@@ -227,29 +227,29 @@ mod tests {
 
     #[test]
     fn each_log_state_has_its_verdict() {
-        use Verdict::{Emptied, GoesOn};
+        use Verdict::{Continues, Emptied};
         let lost = Verdict::Lost("");
-        let at = place(120, T);
-        let start = Place::BEFORE;
-        type Case<'a> = (Place, Option<i128>, &'a [(u64, i128)], i128, Verdict, &'a str);
+        let at = cursor(120, T);
+        let start = LogPosition::BEFORE;
+        type Case<'a> = (LogPosition, Option<i128>, &'a [(u64, i128)], i128, Verdict, &'a str);
         let rows: &[Case<'_>] = &[
-            (at, SOON, &[(119, T - 1), (120, T)], T, GoesOn, "idle, and read to its end"),
+            (at, SOON, &[(119, T - 1), (120, T)], T, Continues, "idle, and read to its end"),
             (
                 at,
                 None,
                 &[(119, T - 1), (120, T), (121, T + 1)],
                 T,
-                GoesOn,
+                Continues,
                 "the row at our position still exists, after any time",
             ),
-            (at, LATE, &[(120, T)], T + 9 * MINUTE, GoesOn, "the row at our position is the last one"),
+            (at, LATE, &[(120, T)], T + 9 * MINUTE, Continues, "the row at our position is the last one"),
             (at, SOON, &[(120, T), (122, T + 1)], T, lost, "a hole"),
             (
                 at,
                 LATE,
                 &[(121, T + 9 * MINUTE)],
                 T + 11 * MINUTE,
-                GoesOn,
+                Continues,
                 "our row was trimmed, but only after the next one was created",
             ),
             (at, LATE, &[(121, T + 10 * MINUTE)], T + 12 * MINUTE, lost, "the log may have been empty in between"),
@@ -258,7 +258,7 @@ mod tests {
                 SOON,
                 &[(121, T + 10 * MINUTE)],
                 T + 12 * MINUTE,
-                GoesOn,
+                Continues,
                 "driftless was reading all the time, so id 121 belongs to the same log",
             ),
             (at, SOON, &[(125, T + MINUTE)], T + 12 * MINUTE, lost, "trimmed beyond our position"),
@@ -286,14 +286,14 @@ mod tests {
             (at, SOON, &[(1, T + MINUTE)], T + 2 * MINUTE, lost, "ids restarted although the rows were young"),
             (at, SOON, &[(119, T - MINUTE)], T, lost, "restored from a backup: the highest id is below ours"),
             (at, SOON, &[(119, T - 1), (120, T + 5)], T + MINUTE, lost, "another row has the id of our position"),
-            (start, SOON, &[], T, GoesOn, "no change yet"),
-            (start, SOON, &[(1, T)], T, GoesOn, "the first change"),
+            (start, SOON, &[], T, Continues, "no change yet"),
+            (start, SOON, &[(1, T)], T, Continues, "the first change"),
             (start, LATE, &[], T, lost, "empty, but changes may have come and gone"),
             (start, LATE, &[(1, T)], T, lost, "the ids may have restarted more than once"),
             (start, SOON, &[(7, T)], T, lost, "the first rows were trimmed"),
         ];
-        for (place, elapsed, log, now, wanted, what) in rows {
-            let got = judge(place, *elapsed, &look(place, log, *now));
+        for (cursor, elapsed, log, now, wanted, what) in rows {
+            let got = judge(cursor, *elapsed, &look(cursor, log, *now));
             let same = matches!((got, wanted), (Verdict::Lost(_), Verdict::Lost(_))) || got == *wanted;
             assert!(same, "{what}: {got:?}");
         }
@@ -301,20 +301,20 @@ mod tests {
 
     #[test]
     fn decreased_change_counter_reveals_a_restore() {
-        let seen = |counter| Place { seen: Some(Seen { at: T, counter, first: None }), ..place(120, T) };
+        let seen = |counter| LogPosition { seen: Some(Seen { at: T, counter, first: None }), ..cursor(120, T) };
         let at = |counter, now| judge(&seen(counter), SOON, &look(&seen(counter), &[(120, T)], now));
         assert!(matches!(at(10, T), Verdict::Lost(_)), "an older file loses the position, even if the row is the same");
-        assert_eq!(at(9, T), Verdict::GoesOn);
-        assert_eq!(at(8, T), Verdict::GoesOn);
-        assert_eq!(at(u32::MAX, T), Verdict::GoesOn, "the counter may wrap");
+        assert_eq!(at(9, T), Verdict::Continues);
+        assert_eq!(at(8, T), Verdict::Continues);
+        assert_eq!(at(u32::MAX, T), Verdict::Continues, "the counter may wrap");
     }
 
     #[test]
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
-            let place = Place { seen: Some(Seen { at: T, counter: 5, first }), ..place(120, T) };
-            let look = Look { counter: 5 + commits, counts, ..look(&place, rows, T + MINUTE) };
-            judge(&place, SOON, &look) == Verdict::Lost(BY_HAND)
+            let cursor = LogPosition { seen: Some(Seen { at: T, counter: 5, first }), ..cursor(120, T) };
+            let look = LogState { counter: 5 + commits, counts, ..look(&cursor, rows, T + MINUTE) };
+            judge(&cursor, SOON, &look) == Verdict::Lost(BY_HAND)
         };
         let rows = [(100, T - MINUTE), (120, T), (121, T + 1), (122, T + 2)];
         assert_eq!([2, 3].map(|commits| changed(Some(100), &rows, commits, true)), [false, true]);
@@ -333,35 +333,35 @@ mod tests {
         );
     }
 
-    fn any_place() -> impl Strategy<Value = Place> {
+    fn any_place() -> impl Strategy<Value = LogPosition> {
         let seen = (T..T + MINUTE, any::<u32>(), proptest::option::of(0u64..1 << 40));
         let seen = seen.prop_map(|(at, counter, first)| Seen { at, counter, first });
         let seen = proptest::option::of(seen);
-        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| Place { id, created, seen })
+        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| LogPosition { id, created, seen })
     }
 
     proptest! {
         #[test]
-        fn position_text_is_lossless(place in any_place()) {
-            prop_assert_eq!(Place::parse(place.text().as_bytes()), Some(place));
+        fn position_text_is_lossless(cursor in any_place()) {
+            prop_assert_eq!(LogPosition::parse(cursor.text().as_bytes()), Some(cursor));
         }
 
         #[test]
         fn position_texts_sort_in_log_order(a in any_place(), b in any_place()) {
-            let key = |place: &Place| (place.id, place.created, place.seen.map(|seen| (seen.at, seen.counter, seen.first)));
+            let key = |cursor: &LogPosition| (cursor.id, cursor.created, cursor.seen.map(|seen| (seen.at, seen.counter, seen.first)));
             prop_assert_eq!(a.text().cmp(&b.text()), key(&a).cmp(&key(&b)));
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..90)) {
-            Place::parse(&bytes);
+            LogPosition::parse(&bytes);
         }
 
         /// Writes, trims and reads a log at random. [`judge`] must notice each time that a change is missing.
         #[test]
         fn a_change_is_never_missed(steps in proptest::collection::vec((0i128..700, 0u8..4), 1..60)) {
             let (mut now, mut log, mut made) = (T, Vec::<(u64, i128)>::new(), 0u64);
-            let (mut at, mut looked, mut read) = (Place::BEFORE, T, 0u64);
+            let (mut at, mut looked, mut read) = (LogPosition::BEFORE, T, 0u64);
             for (pause, step) in steps {
                 now += pause * SECOND;
                 // Teleport trims every second, so the trim comes before any other step.
@@ -375,22 +375,22 @@ mod tests {
                 }
                 let verdict = judge(&at, Some(now - looked), &look(&at, &log, now));
                 if verdict == Verdict::Emptied {
-                    at = Place::BEFORE;
+                    at = LogPosition::BEFORE;
                 }
                 match verdict {
                     Verdict::Lost(_) => {
                         // driftless would now compare the whole table, and so find every change up to now.
                         read = made;
                     }
-                    Verdict::GoesOn | Verdict::Emptied => {
+                    Verdict::Continues | Verdict::Emptied => {
                         read += log.iter().filter(|row| row.0 > at.id).count() as u64;
                     }
                 }
                 prop_assert_eq!(read, made, "at {:?} from {:?}: {:?}", now, at, verdict);
                 if let Some(last) = log.last() {
-                    at = place(last.0, last.1);
-                } else if verdict != Verdict::GoesOn {
-                    at = Place::BEFORE;
+                    at = cursor(last.0, last.1);
+                } else if verdict != Verdict::Continues {
+                    at = LogPosition::BEFORE;
                 }
                 looked = now;
             }

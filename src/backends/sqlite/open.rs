@@ -1,7 +1,7 @@
 //! Checks the configured path of a SQLite backend, before driftless opens the database.
 //!
 //! If the configured directory is wrong, `teleport backend clone` copies a new, empty backend, and reports success.
-//! driftless reports an error that says where the database probably is. Only a sink may be missing.
+//! driftless reports an error that says where the database probably is. Only a destination's file may be missing.
 
 use std::fs;
 use std::path::Path;

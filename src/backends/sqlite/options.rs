@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The side of a pipeline on which the file is. The same code reads both sides. They differ only in what may be
-/// missing.
+/// The side of a pipeline on which the file is. It decides whether a missing file or table is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A missing file or table is a mistake in the configuration. Nothing is ever created or altered.

@@ -10,7 +10,7 @@
 //! | WAL | a `-wal` with content but no `-shm` | not yet (a transient error): only a writer can rebuild the index |
 //!
 //! - With a rollback journal, the connection is kept, because it holds no lock between transactions.
-//! - With `-wal` and `-shm`, each transaction has its own connection. SQLite folds the log back into the file when the
+//! - With `-wal` and `-shm`, each transaction has its own connection. SQLite checkpoints the WAL into the file when the
 //!   last connection closes. A connection that we keep open would prevent that.
 //! - The result of an `immutable` read counts only if file and log are the same afterwards. Opening the file in any
 //!   other way would create `-wal` and `-shm`.
@@ -63,10 +63,10 @@ struct State {
 pub struct View<'a> {
     /// A connection in a transaction of its own.
     pub connection: &'a Connection,
-    /// The signature taken just before the transaction began.
+    /// The file's signature just before the transaction began.
     pub before: &'a Signature,
-    /// The signature within the transaction. With a rollback journal, no writer can commit during the transaction, so
-    /// the signature is of committed data. If it equals `before`, nothing was committed while the transaction began.
+    /// The file's signature after the transaction took its lock. With a rollback journal, it describes committed data,
+    /// because the lock blocks commits. If it equals `before`, nothing was committed in between.
     pub inside: Signature,
     pub has_kv: bool,
     pub has_events: bool,
@@ -79,7 +79,7 @@ pub struct View<'a> {
 /// The quick tries take about 20 ms, and a commit that syncs its file rarely takes longer.
 const QUICK_TRIES: i32 = 128;
 
-enum Way {
+enum OpenMode {
     Shared,
     Immutable,
     Ours,
@@ -125,12 +125,12 @@ impl Reader {
     }
 
     fn read_once<T>(&self, before: &Signature, attempt: &str, f: &mut impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
-        let way = self.way(before)?;
+        let open_mode = self.open_mode(before)?;
         let mark = self.mark(before);
-        let connection = self.connection(before, &way, attempt)?;
+        let connection = self.connection(before, &open_mode, attempt)?;
         let result = self.transact(&connection, before, attempt, f);
         // The result of a read without locks counts only if no writer has opened the file meanwhile.
-        if matches!(way, Way::Immutable) && self.mark(&self.look()?) != mark {
+        if matches!(open_mode, OpenMode::Immutable) && self.mark(&self.look()?) != mark {
             return Err(Error::transient(format!("{attempt}: another process has just opened the file")));
         }
         if !before.is_wal() && result.as_ref().err().is_none_or(|error| error.fault() != Fault::Transient) {
@@ -142,7 +142,7 @@ impl Reader {
         result
     }
 
-    fn connection(&self, before: &Signature, way: &Way, attempt: &str) -> Result<Connection> {
+    fn connection(&self, before: &Signature, open_mode: &OpenMode, attempt: &str) -> Result<Connection> {
         if !before.is_wal() {
             let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             state.kept.retain(|(file, _)| *file == before.file);
@@ -150,14 +150,14 @@ impl Reader {
                 return Ok(connection);
             }
         }
-        self.open(way).map_err(|error| fault(attempt, error))
+        self.open(open_mode).map_err(|error| fault(attempt, error))
     }
 
-    fn open(&self, way: &Way) -> rusqlite::Result<Connection> {
-        let (mode, query) = match way {
-            Way::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
-            Way::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
-            Way::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
+    fn open(&self, open_mode: &OpenMode) -> rusqlite::Result<Connection> {
+        let (mode, query) = match open_mode {
+            OpenMode::Shared => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&readonly_shm=1"),
+            OpenMode::Immutable => (OpenFlags::SQLITE_OPEN_READ_ONLY, "mode=ro&immutable=1"),
+            OpenMode::Ours => (OpenFlags::SQLITE_OPEN_READ_WRITE, "mode=rw"),
         };
         let flags = mode | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection = Connection::open_with_flags(uri(&self.file, query), flags)?;
@@ -174,18 +174,18 @@ impl Reader {
         Ok(connection)
     }
 
-    fn way(&self, before: &Signature) -> Result<Way> {
+    fn open_mode(&self, before: &Signature) -> Result<OpenMode> {
         if self.ours {
-            return Ok(Way::Ours);
+            return Ok(OpenMode::Ours);
         }
         if !before.is_wal() {
-            return Ok(Way::Shared);
+            return Ok(OpenMode::Shared);
         }
         let log = fs::metadata(beside(&self.file, "-wal")).map(|meta| meta.len()).ok();
         let index = fs::metadata(beside(&self.file, "-shm")).is_ok();
         match (log, index) {
-            (Some(_), true) => Ok(Way::Shared),
-            (None, _) | (Some(0), false) if before.is_settled() => Ok(Way::Immutable),
+            (Some(_), true) => Ok(OpenMode::Shared),
+            (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
             (None, _) | (Some(0), false) => {
                 Err(Error::transient(format!("read {}: another process has just closed it", self.file.display())))
             }

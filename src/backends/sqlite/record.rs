@@ -164,9 +164,9 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
 }
 
 /// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`. `given`: the
-/// highest number that the writer was given so far. Returns `Landed` if the commit was already applied, so that nothing
-/// is left to do.
-pub fn land(
+/// highest commit number that the writer has received. Returns `Landed` if the commit was already applied, so that
+/// nothing is left to do.
+pub fn raise_number(
     connection: &Connection,
     stream: &StreamId,
     lane: u16,

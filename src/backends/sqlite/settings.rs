@@ -23,7 +23,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     // The unit is milliseconds, as in Teleport's configuration.
     let timeout = keys.number("busy_timeout", 0, 3_600_000)?.map(|millis| Duration::from_millis(millis.unsigned_abs()));
     options.busy_timeout = timeout.unwrap_or(options.busy_timeout);
-    options.events_off = keys.truth("events_off")?.unwrap_or(false);
+    options.events_off = keys.boolean("events_off")?.unwrap_or(false);
     if keys.layout()? == Layout::Raw {
         return Err(keys.wrong(
             "layout",

@@ -16,7 +16,7 @@ use std::time::Instant;
 use super::differ::{Differ, Digests, Keys, note};
 use super::events;
 use super::follow::{Feed, Follower};
-use super::log::{Place, Seen, Verdict, judge};
+use super::log::{LogPosition, Seen, Verdict, judge};
 use super::open::locate_early;
 use super::options::{Options, Role};
 use super::reader::Reader;
@@ -32,43 +32,44 @@ use crate::source::{Fut, Source, Tail};
 
 /// What this process knows about the log.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct SourceState {
     pub(super) generation: u64,
     /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
     pub(super) lost: bool,
     /// The tail's position, and when the tail last saw the log end there. `None` while no tail is open.
-    pub(super) place: Option<(Place, Option<Instant>)>,
-    /// The last head that was read. It is valid while the file has this signature.
+    pub(super) cursor: Option<(LogPosition, Option<Instant>)>,
+    /// The cached head. It is valid until the file's signature changes.
     head: Option<(Signature, Checkpoint)>,
-    /// Without a log: the digests from the last pass, kept here while no tail uses them.
+    /// With `events_off`: the row digests from the last scan of the table. Kept here while no tail is open.
     pub(super) digests: Option<Digests>,
-    /// Without a log: the keys with which the open tail compares the table.
+    /// With `events_off`: the row digests that the open tail compares the table with.
     followed: Weak<Keys>,
-    /// Without a log: whether a copy or a repair has read rows that no pass has read. Then another pass must follow,
-    /// even if nothing was committed.
-    pub(super) unsure: bool,
-    /// Without a log: the number of the newest pass. `wanted` is the highest number that `head` has returned.
+    /// With `events_off`: whether a copy or a repair has read keys that have no digest. Then the tail must scan the
+    /// table again, even if nothing was committed.
+    pub(super) needs_pass: bool,
+    /// With `events_off`: the number of the newest scan (pass). `wanted` is the highest number that `head` returned.
     pub(super) started: u64,
     pub(super) wanted: u64,
-    /// Without a log: the file's signature at the last pass. While the file keeps it, that pass has every commit.
+    /// With `events_off`: the file's signature at the last scan, and that scan's number. The scan is up to date until
+    /// the signature changes.
     pub(super) settled: Option<(Signature, u64)>,
 }
 
-/// `Known`, shared by the source and its tail.
+/// `SourceState`, shared by the source and its tail.
 #[derive(Clone)]
-pub(super) struct Shared(Arc<Mutex<Known>>);
+pub(super) struct Shared(Arc<Mutex<SourceState>>);
 
 impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Known> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, SourceState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the keys of `rows` to the digests of this source. See [`told`].
-    fn told(&self, rows: &Rows) {
+    /// Adds the keys of `rows` to the digests of this source. See [`report_read`].
+    fn report_read(&self, rows: &Rows) {
         let mut known = self.lock();
         let kept = known.digests.as_ref().map(|digests| Arc::clone(&digests.keys));
         for keys in known.followed.upgrade().into_iter().chain(kept) {
-            known.unsure |= note(&keys, rows);
+            known.needs_pass |= note(&keys, rows);
         }
     }
 
@@ -84,23 +85,23 @@ impl Shared {
         }
         drop(known);
         let why = "without events, driftless cannot tell which items were deleted since its checkpoint";
-        digests.ok_or_else(|| self.lose(why))
+        digests.ok_or_else(|| self.position_lost(why))
     }
 
     /// Notes that the position was lost, and returns the error for it. `why`: the reason.
-    pub(super) fn lose(&self, why: &str) -> Error {
+    pub(super) fn position_lost(&self, why: &str) -> Error {
         let mut known = self.lock();
         known.lost = true;
-        known.place = None;
+        known.cursor = None;
         known.head = None;
         Error::position_lost(format!("follow a SQLite backend: {why}"))
     }
 }
 
-/// A source without a log: the path of its file, and what is known about it.
-type WithoutLog = (PathBuf, Weak<Mutex<Known>>);
+/// A source with `events_off`: the path of its file, and its state.
+type WithoutLog = (PathBuf, Weak<Mutex<SourceState>>);
 
-/// All sources without a log in this process. Each pipeline opens its own source. If several sources have the same
+/// All sources with `events_off` in this process. Each pipeline opens its own source. If several sources have the same
 /// file, each of them must learn which rows were read.
 static WITHOUT_LOG: Mutex<Vec<WithoutLog>> = Mutex::new(Vec::new());
 
@@ -110,12 +111,12 @@ fn without_log() -> MutexGuard<'static, Vec<WithoutLog>> {
     sources
 }
 
-/// Tells all sources without a log on `file` which rows were read. The reader may copy these rows, so a pass must
-/// notice when they are deleted.
-pub(super) fn told(file: &Path, rows: &Rows) {
+/// Reports rows that a store has read to all sources with `events_off` on `file`. The rows may be copied, so the tail
+/// must notice when they are deleted.
+pub(super) fn report_read(file: &Path, rows: &Rows) {
     let same = |(of, source): &WithoutLog| source.upgrade().filter(|_| of == file);
     let sources: Vec<_> = without_log().iter().filter_map(same).collect();
-    sources.into_iter().for_each(|source| Shared(source).told(rows));
+    sources.into_iter().for_each(|source| Shared(source).report_read(rows));
 }
 
 /// One SQLite file as a source.
@@ -131,7 +132,7 @@ impl SqliteSource {
     pub fn open(options: &Options) -> Result<Self> {
         locate_early(options, Role::Source)?;
         let reader = Reader::new(&options.file(), options.busy_timeout, false);
-        let shared = Arc::new(Mutex::new(Known { generation: 1, ..Known::default() }));
+        let shared = Arc::new(Mutex::new(SourceState { generation: 1, ..SourceState::default() }));
         if options.events_off {
             without_log().push((options.file(), Arc::downgrade(&shared)));
         }
@@ -151,43 +152,43 @@ fn parse(partition: &PartitionId) -> Option<(&str, u64)> {
 
 fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     let signature = reader.look()?;
-    let (known_place, known_generation) = {
+    let (known_cursor, known_generation) = {
         let known = shared.lock();
         if let Some((at, head)) = &known.head
             && *at == signature
         {
             return Ok(head.clone());
         }
-        (known.place, known.generation)
+        (known.cursor, known.generation)
     };
     let wall = now();
     let (file, last, verdict, stable) = reader.read("read the end of the log", |view| {
         if !view.has_kv {
             return Err(no_table(reader));
         }
-        let verdict = match &known_place {
-            Some((place, looked)) => {
+        let verdict = match &known_cursor {
+            Some((cursor, looked)) => {
                 let elapsed = looked.map(|at| at.elapsed().as_nanos().cast_signed());
-                judge(place, elapsed, &events::look(view, place, wall)?)
+                judge(cursor, elapsed, &events::look(view, cursor, wall)?)
             }
-            None => Verdict::GoesOn,
+            None => Verdict::Continues,
         };
         Ok((view.before.file, events::last(view)?, verdict, view.inside == *view.before && view.before.is_settled()))
     })?;
     let generation = match verdict {
-        Verdict::GoesOn => known_generation,
+        Verdict::Continues => known_generation,
         // At its next read, the tail will begin the same generation.
         Verdict::Emptied => known_generation + 1,
-        Verdict::Lost(why) => return Err(shared.lose(why)),
+        Verdict::Lost(why) => return Err(shared.position_lost(why)),
     };
     let position = match last {
-        Some(event) => Position::at(Place { id: event.id, created: event.created, seen: None }.text()),
+        Some(event) => Position::at(LogPosition { id: event.id, created: event.created, seen: None }.text()),
         None => Position::Start,
     };
     let head: Checkpoint = [(partition(file, generation), position)].into_iter().collect();
     let mut known = shared.lock();
     known.head =
-        (stable && verdict == Verdict::GoesOn && known.generation == generation).then(|| (signature, head.clone()));
+        (stable && verdict == Verdict::Continues && known.generation == generation).then(|| (signature, head.clone()));
     Ok(head)
 }
 
@@ -207,50 +208,53 @@ fn pin(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     if std::mem::take(&mut known.lost) {
         known.generation += 1;
     }
-    known.place = None;
+    known.cursor = None;
     known.head = None;
-    let place = last.map_or(Place::BEFORE, |event| Place { id: event.id, created: event.created, seen: None });
-    let place = Place { seen: Some(seen), ..place };
-    Ok([(partition(file, known.generation), Position::at(place.text()))].into_iter().collect())
+    let cursor =
+        last.map_or(LogPosition::BEFORE, |event| LogPosition { id: event.id, created: event.created, seen: None });
+    let cursor = LogPosition { seen: Some(seen), ..cursor };
+    Ok([(partition(file, known.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
 /// Returns the generation and the position at which a tail resumes: those of the newest generation in `from`.
-fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, Place)> {
+fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, LogPosition)> {
     let newest = from
         .iter()
         .filter_map(|(partition, position)| parse(partition).map(|(file, generation)| (generation, file, position)))
         .max_by_key(|(generation, ..)| *generation);
     let Some((generation, name, position)) = newest else {
-        return Err(shared.lose("the checkpoint holds no position in a SQLite log"));
+        return Err(shared.position_lost("the checkpoint holds no position in a SQLite log"));
     };
     shared.lock().generation = generation;
     if name != file.to_string() {
-        return Err(shared.lose("the file was replaced by another one"));
+        return Err(shared.position_lost("the file was replaced by another one"));
     }
-    let place = match position {
-        Position::Start | Position::End => Place::BEFORE,
-        Position::At { at, .. } if at.is_empty() => Place::BEFORE,
-        Position::At { at, .. } => Place::parse(at)
+    let cursor = match position {
+        Position::Start | Position::End => LogPosition::BEFORE,
+        Position::At { at, .. } if at.is_empty() => LogPosition::BEFORE,
+        Position::At { at, .. } => LogPosition::parse(at)
             .ok_or_else(|| Error::corrupt(format!("read the position {position}: it is not from a SQLite log")))?,
     };
     // `End` means that another generation has begun. The checkpoint does not name it, so its changes may be missing.
     if *position == Position::End {
-        return Err(shared.lose("the checkpoint is at the end of a log, and does not name the log that followed"));
+        return Err(
+            shared.position_lost("the checkpoint is at the end of a log, and does not name the log that followed")
+        );
     }
-    Ok((generation, place))
+    Ok((generation, cursor))
 }
 
-/// Returns the head of a source without a log: the pass that will contain everything that is committed now.
+/// Returns the head of a source with `events_off`: the number of a table scan that covers all commits so far.
 fn head_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     let signature = reader.look()?;
     let mut known = shared.lock();
     let pass = match &known.settled {
-        Some((settled, pass)) if *settled == signature && !known.unsure => *pass,
+        Some((settled, pass)) if *settled == signature && !known.needs_pass => *pass,
         _ => known.started + 1,
     };
     known.wanted = known.wanted.max(pass);
-    let place = Place { id: pass, ..Place::BEFORE };
-    Ok([(partition(signature.file, known.generation), Position::at(place.text()))].into_iter().collect())
+    let cursor = LogPosition { id: pass, ..LogPosition::BEFORE };
+    Ok([(partition(signature.file, known.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
 /// Pins a source without a log: reads the whole table, so that later passes can compare with it.
@@ -266,8 +270,8 @@ fn pin_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     known.settled = digests.signature.clone().map(|signature| (signature, pass));
     known.digests = Some(digests);
     let seen = Seen { at: now(), counter: before.counter(), first: None };
-    let place = Place { id: pass, seen: Some(seen), ..Place::BEFORE };
-    Ok([(partition(before.file, known.generation), Position::at(place.text()))].into_iter().collect())
+    let cursor = LogPosition { id: pass, seen: Some(seen), ..LogPosition::BEFORE };
+    Ok([(partition(before.file, known.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
 impl Source for SqliteSource {
@@ -294,13 +298,13 @@ impl Source for SqliteSource {
             let fill = pool.batch_bytes();
             let feed = blocking(move || {
                 let file = reader.look()?.file;
-                let (generation, place) = resume(&from, file, &shared)?;
+                let (generation, cursor) = resume(&from, file, &shared)?;
                 if options.events_off {
-                    let digests = shared.digests(place.id)?;
-                    let differ = Differ::new(&options, shared, file, generation, place, digests, fill);
+                    let digests = shared.digests(cursor.id)?;
+                    let differ = Differ::new(&options, shared, file, generation, cursor, digests, fill);
                     return Ok(Box::new(differ) as Box<dyn Feed>);
                 }
-                let follower = Follower::new(&options, shared, file, generation, place, fill);
+                let follower = Follower::new(&options, shared, file, generation, cursor, fill);
                 // The tail's first read makes the same check. Here it reports a lost position before the tail starts.
                 follower.prove(&reader)?;
                 Ok(Box::new(follower) as Box<dyn Feed>)

@@ -32,17 +32,17 @@ pub struct SqliteStore {
 }
 
 impl SqliteStore {
-    /// Creates the store of the backend in `options.path`. The file may be missing now: a source must exist when it is
-    /// read, a sink need not.
+    /// Creates the store of the backend in `options.path`. The file may be missing now. A source's file must exist by
+    /// the first read.
     pub fn open(options: &Options, role: Role) -> Result<Self> {
         let reader = locate_early(options, role)?.map(Arc::new);
         Ok(Self { options: Arc::new(options.clone()), role, table: Arc::default(), reader })
     }
 
-    /// Tells the sources without a log which rows were read. See [`source::told`].
-    fn tell(&self, rows: &Rows) {
+    /// With `events_off`, reports the rows that were read to the sources. See [`source::report_read`].
+    fn report_read(&self, rows: &Rows) {
         if self.role == Role::Source && self.options.events_off {
-            source::told(&self.options.file(), rows);
+            source::report_read(&self.options.file(), rows);
         }
     }
 
@@ -126,7 +126,7 @@ impl Store for SqliteStore {
             let mut batch = batch;
             let index = batch.table(&range.table);
             let (rows, ended) = rows.unwrap_or((Rows::default(), true));
-            self.tell(&rows);
+            self.report_read(&rows);
             rows.push_to(&mut batch, index);
             // Only the last page of a range can be empty.
             let upto = if ended { Position::End } else { Position::at(batch.key(batch.len() - 1)) };
@@ -141,7 +141,7 @@ impl Store for SqliteStore {
             let rows = self.read("read rows of table kv", move |view| get(view, &keys)).await?;
             let index = batch.table(table);
             if let Some(rows) = rows {
-                self.tell(&rows);
+                self.report_read(&rows);
                 rows.push_to(&mut batch, index);
             }
             Ok(batch)
@@ -167,7 +167,7 @@ impl Page {
     }
 
     /// Creates a page of a scan of the whole table. It begins after the key `after`, or with the table's first key.
-    pub(super) fn behind(after: Option<Vec<u8>>) -> Self {
+    pub(super) fn starting_after(after: Option<Vec<u8>>) -> Self {
         Self { after, from: Vec::new(), to: Vec::new() }
     }
 

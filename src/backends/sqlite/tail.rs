@@ -79,6 +79,6 @@ impl Drop for SqliteTail {
         // ORDERING: Relaxed: no other memory depends on the flag.
         self.stop.store(true, Ordering::Relaxed);
         // The tail's position grows old from now on, so the source must not compute its head from it.
-        self.shared.lock().place = None;
+        self.shared.lock().cursor = None;
     }
 }

@@ -56,7 +56,7 @@ pub struct Signature {
     index: Option<(u64, [u8; 96])>,
     /// Size and modification time of a file in WAL mode that has no wal-index. If a process opens the file, commits and
     /// closes it, the header may stay the same. Then only these two show the commit.
-    folded: Option<(u64, SystemTime)>,
+    size_and_mtime: Option<(u64, SystemTime)>,
 }
 
 impl Signature {
@@ -81,7 +81,7 @@ impl Signature {
     /// So if the file was written a moment ago, another write may leave the same time.
     pub fn is_settled(&self) -> bool {
         // LIMIT: kernels count file times in ticks of 10 ms or less.
-        self.folded
+        self.size_and_mtime
             .is_none_or(|(_, written)| written.elapsed().map_or_else(|ahead| ahead.duration() > TICK, |ago| ago > TICK))
     }
 
@@ -110,7 +110,7 @@ impl Watch {
         let file = keep(&mut self.file, &self.path, &meta)?;
         let mut header = [0; 100];
         fill(file, &mut header)?;
-        let mut signature = Signature { file: FileId::of(&meta), header, index: None, folded: None };
+        let mut signature = Signature { file: FileId::of(&meta), header, index: None, size_and_mtime: None };
         if signature.is_wal() {
             match fs::metadata(&self.index_path) {
                 Ok(meta) => {
@@ -121,7 +121,7 @@ impl Watch {
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     self.index = None;
-                    signature.folded = Some((meta.len(), meta.modified()?));
+                    signature.size_and_mtime = Some((meta.len(), meta.modified()?));
                 }
                 Err(error) => return Err(error),
             }
@@ -130,7 +130,7 @@ impl Watch {
     }
 }
 
-/// Returns the path of a file beside a database: the path of the database with `suffix` added.
+/// Returns the path of the database with `suffix` appended, such as `sqlite.db-wal`.
 pub fn beside(database: &Path, suffix: &str) -> PathBuf {
     let mut name = database.as_os_str().to_owned();
     name.push(suffix);
@@ -141,8 +141,8 @@ type Key = (u64, u64);
 
 static FILES: LazyLock<Mutex<HashMap<Key, Arc<File>>>> = LazyLock::new(Mutex::default);
 
-/// Returns the descriptor in `slot` if it still belongs to the file at `path`. Otherwise first replaces it with this
-/// process's only descriptor of that file. `meta`: the metadata of the file at `path`.
+/// Returns this process's shared descriptor of the file at `path`, and caches it in `slot`. `meta`: the file's current
+/// metadata, which shows whether the cached descriptor is stale.
 fn keep<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, meta: &Metadata) -> io::Result<&'a File> {
     let key = (meta.dev(), meta.ino());
     let kept = match slot.take().filter(|(kept, _)| *kept == key) {

@@ -46,22 +46,22 @@ const TRIM_ROWS: u32 = 20_000;
 
 type Answer = oneshot::Sender<Result<()>>;
 
-enum Ask {
+enum Request {
     Stage(Arc<Changes>, Answer),
     Commit(Arc<Commit>, Answer),
 }
 
 /// The async side of a lane's writer: passes work to the lane's thread, and waits for its answers.
 pub struct SqliteWriter {
-    asks: Sender<Ask>,
+    requests: Sender<Request>,
 }
 
 impl SqliteWriter {
     /// Starts the thread of a lane that was just claimed. `taken`: the lane's record after the claim.
     pub fn start(options: &Arc<Options>, claim: &Claim, taken: &LaneRecord, connection: Connection) -> Result<Self> {
         // LIMIT: the engine has at most `in_flight` commits under way; the rest is slack for retries.
-        let (asks, inbox) = crossbeam_channel::bounded(8);
-        let desk = Desk {
+        let (requests, inbox) = crossbeam_channel::bounded(8);
+        let writer = WriterThread {
             file: file_id(&options.file()),
             options: Arc::clone(options),
             stream: claim.stream.clone(),
@@ -76,16 +76,16 @@ impl SqliteWriter {
         };
         thread::Builder::new()
             .name(format!("sqlite-lane-{}", claim.lane))
-            .spawn(move || desk.run(&inbox))
+            .spawn(move || writer.run(&inbox))
             .map_err(|error| Error::transient("start the thread of a lane").because(error))?;
-        Ok(Self { asks })
+        Ok(Self { requests })
     }
 
-    fn ask(&self, ask: impl FnOnce(Answer) -> Ask) -> Fut<'static, ()> {
+    fn request(&self, request: impl FnOnce(Answer) -> Request) -> Fut<'static, ()> {
         let (answer, wait) = oneshot::channel();
         let gone = || Error::bug("write to a lane: its thread has ended");
         // The channel has room for more commits than may be under way, so it is full only if driftless has a bug.
-        match self.asks.try_send(ask(answer)) {
+        match self.requests.try_send(request(answer)) {
             Ok(()) => Box::pin(async move { wait.await.unwrap_or_else(|_| Err(gone())) }),
             Err(error) if error.is_full() => {
                 Box::pin(async { Err(Error::bug("write to a lane: more commits are under way than allowed")) })
@@ -97,16 +97,16 @@ impl SqliteWriter {
 
 impl Writer for SqliteWriter {
     fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
-        self.ask(|answer| Ask::Stage(Arc::clone(changes), answer))
+        self.request(|answer| Request::Stage(Arc::clone(changes), answer))
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
-        self.ask(|answer| Ask::Commit(commit, answer))
+        self.request(|answer| Request::Commit(commit, answer))
     }
 }
 
 /// The thread's side of a lane's writer.
-struct Desk {
+struct WriterThread {
     options: Arc<Options>,
     stream: StreamId,
     lane: u16,
@@ -119,19 +119,19 @@ struct Desk {
     file: Option<FileId>,
     /// Whether a transaction with staged changes is open.
     open: bool,
-    /// The number of the commit that failed last. It must come again before any later commit.
+    /// The number of the last failed commit. The engine must retry it before any later commit.
     broken_at: Option<u64>,
     trimmed: Option<Instant>,
 }
 
-impl Desk {
-    fn run(mut self, inbox: &Receiver<Ask>) {
+impl WriterThread {
+    fn run(mut self, inbox: &Receiver<Request>) {
         // Dropping the connection at the end rolls back what is still open.
-        for ask in inbox {
+        for request in inbox {
             // Sending the answer fails only if the lane was stopped. Then no caller waits for it.
-            match ask {
-                Ask::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
-                Ask::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
+            match request {
+                Request::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
+                Request::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
             }
         }
     }
@@ -158,7 +158,7 @@ impl Desk {
         }
         let staged = self.open;
         self.given = self.given.max(commit.number);
-        match self.ready().and_then(|()| self.land(commit)) {
+        match self.ready().and_then(|()| self.try_commit(commit)) {
             Ok(()) => {
                 self.open = false;
                 self.broken_at = None;
@@ -176,12 +176,12 @@ impl Desk {
         }
     }
 
-    fn land(&mut self, commit: &Commit) -> Result<()> {
+    fn try_commit(&mut self, commit: &Commit) -> Result<()> {
         if !self.open {
             self.execute("begin immediate")?;
         }
         let connection = self.connected()?;
-        let state = record::land(connection, &self.stream, self.lane, self.epoch, commit.number, self.given)?;
+        let state = record::raise_number(connection, &self.stream, self.lane, self.epoch, commit.number, self.given)?;
         if state == CommitState::Landed {
             return self.execute("rollback");
         }
@@ -276,8 +276,8 @@ impl Desk {
         Ok(())
     }
 
-    /// Removes some old events, every few seconds. Returns the new value for `trimmed`. Store it only after the
-    /// transaction has been committed.
+    /// Removes up to [`TRIM_ROWS`] old events, every few seconds. Returns the new value for `trimmed`, which the caller
+    /// stores only after the transaction has committed.
     fn trim(&self) -> Result<Option<Instant>> {
         if self.trimmed.is_some_and(|last| last.elapsed() < TRIM_EVERY) {
             return Ok(self.trimmed);

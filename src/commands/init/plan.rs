@@ -1,6 +1,6 @@
-//! Gives each store of a cluster a destination. A store without one is named, with the reason and what to do.
+//! Gives each store of a cluster a destination. If a store gets none, the plan says why and what to do.
 //!
-//! The option for one backend, such as `--to-audit`, comes first. `--to` provides the other destinations.
+//! The option for one backend, such as `--to-audit`, has priority. `--to` provides the other destinations.
 
 use crate::commands::init::cluster::Cluster;
 use crate::commands::init::keys::Keys;
@@ -85,7 +85,7 @@ impl Plan {
             )));
         }
         assign(sources, &mut standby, &mut chosen, |dst, _| dst);
-        // A store without a destination also takes a number. So no pipeline changes its name when you add that one.
+        // Also number the stores without a destination, so that adding a destination later renames no pipeline.
         let mut number = 0;
         for (src, dst) in sources.iter().zip(chosen) {
             number += usize::from(!matches!(src, Store::Unsupported(_)));
@@ -160,7 +160,7 @@ fn forms(layout: &str) -> &'static str {
         "teleport" => "dynamodb://, postgresql://, etcd:// or sqlite://",
         "audit" => "dynamodb:// or postgresql://",
         "audit_log" => "file://",
-        "athena" | "raw" => "an athena:// URI that has it",
+        "athena" | "raw" => "an athena:// URI that has this parameter",
         _ => "s3://, gs://, azblob:// or file://",
     }
 }

@@ -35,14 +35,14 @@ pub(super) fn derive(source: &Store, region: &str, notes: &mut Vec<String>) -> R
             }
             Ok(Store::Objects(without_old_region(bucket, uri, notes)))
         }
-        _ => Err("a region gives a destination only to DynamoDB tables and S3 buckets"),
+        _ => Err("a region works as a destination only for DynamoDB tables and S3 buckets"),
     }
 }
 
 fn without_old_region(mut bucket: Uri, source: &Uri, notes: &mut Vec<String>) -> Uri {
     let old = source.parameters();
     if old.get("sse_kms_key").is_some() {
-        notes.push("`dst` has no `sse_kms_key`, because a key belongs to one region; add a key of the new one".into());
+        notes.push("`dst` has no `sse_kms_key`, because a key belongs to one region; add the new region's key".into());
         bucket = bucket.with("sse_kms_key", None);
     }
     if old.str("endpoint").is_some_and(|endpoint| drops_endpoint(endpoint, old.str("region"), notes)) {

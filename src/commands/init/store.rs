@@ -124,7 +124,7 @@ impl Store {
         }
     }
 
-    /// Returns the type of store, and the values that tell it from other stores of that type.
+    /// Returns the type of store, and the values that distinguish it from other stores of that type.
     pub(super) fn address(&self) -> (&str, Vec<String>) {
         let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
             names.iter().flat_map(|name| keys.texts(name).unwrap_or_default()).collect()

@@ -11,7 +11,7 @@ use crate::model::is_loopback;
 use crate::yaml::tree::{Node, Value};
 use crate::yaml::write::{is_unprintable, line};
 
-/// The keys that driftless needs to reach a store, for each type. All other keys only steer Teleport.
+/// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
 const DYNAMODB: &[&str] = &[
     "table_name",
     "region",
@@ -120,7 +120,8 @@ fn with_scheme(keys: &Keys) -> Keys {
     }
 }
 
-/// Converts a retention in years or months to days, as Teleport does. driftless has neither unit, and needs one for 0.
+/// Converts a retention in years or months to days, as Teleport does. driftless knows neither unit. Also writes `0` as
+/// `0s`, because driftless needs a unit.
 fn in_days(keys: Keys) -> Keys {
     if keys.str(RETENTION) == Some("0") {
         return keys.set_text(RETENTION, "0s");
@@ -140,7 +141,7 @@ fn is_unencrypted(keys: &Keys) -> bool {
 
 /// Returns a note for each setting of a store that driftless treats differently from Teleport.
 fn advice(side: &str, store: &Store) -> Vec<String> {
-    const NO_REGION: &str = "names no region, so driftless takes that of its environment; add `region`";
+    const NO_REGION: &str = "names no region, so driftless uses the environment's region; add `region`";
     const FIPS: &str = "uses FIPS endpoints in Teleport; set `endpoint` and `streams_endpoint` to them";
     const HTTP: &str = "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
     const CLOUD_SQL: &str = "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
@@ -160,8 +161,8 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("`{side}` {note}")).collect()
 }
 
-/// Escapes `${` in each text, so that driftless reads the value as Teleport does. No key takes a map, so a map loses its
-/// keys, and the validation refuses it.
+/// Escapes `${` in each text, so that driftless reads the value as Teleport does. Empties a map: no key accepts one, so
+/// the validation refuses it anyway.
 fn literal(value: &Value) -> Value {
     match value {
         Value::Text(text) => Value::Text(text.replace("${", "$${")),

@@ -1,6 +1,6 @@
-//! The recordings that audit events have announced, until they are copied.
+//! A queue of the recordings that audit events have announced and that still have to be copied.
 //!
-//! The queue is only in memory. After a restart, or if it overflows, a full listing finds what it has lost.
+//! The queue is only in memory. After a restart, or if it overflows, a full listing finds the missed recordings.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -14,20 +14,20 @@ use crate::engine::clock::{Clock as _, RealClock};
 use crate::model::Micros;
 use crate::objects::layout::is_session;
 
-/// The pauses before further looks at a session. Teleport writes thumbnails and summaries after the announcement.
-const AGAIN: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];
-/// LIMIT: looks in the queue, which take 3 MB. Further looks at a session may take half of it.
-const MOST: usize = 20_000;
+/// The pauses before a session is checked again. Teleport writes thumbnails and summaries after the announcement.
+const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];
+/// LIMIT: entries in the queue, 3 MB in all. Repeated checks of a session may fill only half of the queue.
+const CAPACITY: usize = 20_000;
 
-/// One look at the objects of a session.
+/// A scheduled check that copies the missing objects of one session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Look {
+pub(super) struct Check {
     due: Instant,
     /// The session's id.
     pub(super) session: String,
     /// When the announcement arrived.
     announced: Micros,
-    /// Number of earlier looks that succeeded.
+    /// Number of earlier checks that succeeded.
     round: usize,
     /// Number of failures in a row.
     pub(super) failures: u32,
@@ -39,8 +39,8 @@ pub struct Announcements(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    looks: BinaryHeap<Reverse<Look>>,
-    /// The announcements whose first look has not succeeded, the oldest first.
+    looks: BinaryHeap<Reverse<Check>>,
+    /// The announcements whose first check has not succeeded, the oldest first.
     open: BTreeSet<(Micros, String)>,
     /// Number of announcements that found the queue full.
     dropped: u64,
@@ -62,37 +62,37 @@ impl Announcements {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the recording of a session. Ignores a text that is no session id.
+    /// Adds the recording of a session. Ignores `session` if it is not a valid session id.
     pub fn announce(&self, session: &str) {
         let (mut queue, announced) = (self.lock(), RealClock::default().wall());
-        if queue.looks.len() >= MOST {
+        if queue.looks.len() >= CAPACITY {
             queue.dropped += 1;
         } else if is_session(session) {
             let session = session.to_owned();
             queue.open.insert((announced, session.clone()));
-            queue.looks.push(Reverse(Look { due: Instant::now(), session, announced, round: 0, failures: 0 }));
+            queue.looks.push(Reverse(Check { due: Instant::now(), session, announced, round: 0, failures: 0 }));
         }
     }
 
-    /// Takes the next look that is due. Pass it to [`Announcements::finish`] afterwards.
-    pub(super) fn take(&self) -> Option<Look> {
+    /// Takes the next check that is due. Pass it to [`Announcements::finish`] afterwards.
+    pub(super) fn take(&self) -> Option<Check> {
         let mut queue = self.lock();
         queue.looks.peek().filter(|Reverse(look)| look.due <= Instant::now())?;
         queue.looks.pop().map(|Reverse(look)| look)
     }
 
-    /// Plans the next look at a session, or a retry.
-    pub(super) fn finish(&self, look: Look, has_succeeded: bool) {
+    /// Schedules the next check of a session, or a retry.
+    pub(super) fn finish(&self, look: Check, has_succeeded: bool) {
         let mut queue = self.lock();
         let (pause, round, failures) = if has_succeeded {
             queue.open.remove(&(look.announced, look.session.clone()));
-            let Some(pause) = AGAIN.get(look.round).filter(|_| queue.looks.len() < MOST / 2) else { return };
+            let Some(pause) = RECHECKS.get(look.round).filter(|_| queue.looks.len() < CAPACITY / 2) else { return };
             (*pause, look.round + 1, 0)
         } else {
             let pause = backoff::pause(Duration::from_secs(1), Duration::from_secs(60), look.failures);
             (pause, look.round, look.failures.saturating_add(1))
         };
-        queue.looks.push(Reverse(Look { due: Instant::now() + pause, round, failures, ..look }));
+        queue.looks.push(Reverse(Check { due: Instant::now() + pause, round, failures, ..look }));
     }
 
     pub(super) fn backlog(&self) -> Backlog {
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!((queue.backlog().open, queue.take()), (1, None), "the retry comes after a pause");
         queue.finish(look, true);
         assert_eq!((queue.backlog().open, queue.backlog().dropped), (0, 0));
-        (0..MOST).for_each(|n| queue.announce(&format!("{n:016}")));
+        (0..CAPACITY).for_each(|n| queue.announce(&format!("{n:016}")));
         assert_eq!(queue.backlog().dropped, 2);
     }
 }

@@ -81,13 +81,13 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         route.refuse_emptied(&tally).await?;
     }
     if let Some(object) = sample.filter(|object| object.size > 0) {
-        // A file that changes now has been opened, which is all that this shows.
+        // This only tests access, so ignore a transient error, as from a file that changes during the read.
         copier
             .source
             .read(&object, 0..1)
             .await
             .map(drop)
-            .or_else(|error| error.fault().passes().then_some(()).ok_or(error))?;
+            .or_else(|error| error.fault().is_transient().then_some(()).ok_or(error))?;
     }
     let (at_least, listed, missing) = (if is_counted { "" } else { "at least " }, &tally.listed, &tally.missing);
     let mut what = format!(

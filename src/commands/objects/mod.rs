@@ -1,7 +1,7 @@
 //! What the commands do with a pipeline that copies objects.
 //!
 //! `run.rs` keeps the copy up to date. Its `schedule.rs` decides when to list, and `announcements.rs` holds the
-//! recordings that audit events have announced. `once.rs` has the commands that end by themselves, but for `check.rs`.
+//! recordings that audit events have announced. `check.rs` has `check`, and `once.rs` has the other one-off commands.
 
 pub mod announcements;
 pub mod check;
@@ -41,7 +41,7 @@ pub struct ObjectRoute {
     copier: Arc<Copier>,
     /// Both sides, if they hold audit log files.
     logs: Option<tokio::sync::Mutex<Logs>>,
-    /// Is called with each session whose recording a copied log file announces.
+    /// Called with the session id whenever a copied log file announces a recording.
     pub announce: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
@@ -83,20 +83,20 @@ impl ObjectRoute {
     }
 
     /// Returns whether the local state belongs to these sides.
-    fn has_met(&self) -> bool {
+    fn has_same_sides(&self) -> bool {
         self.local.sides() == self.sides_text()
     }
 
     /// Checks that the source exists, and creates the destination. Forgets local state that belongs to other sides.
     /// The caller must own the pipeline.
-    async fn meet(&self) -> Result<()> {
+    async fn connect(&self) -> Result<()> {
         check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
-        if !self.has_met() {
+        if !self.has_same_sides() {
             self.local.forget_complete();
-            self.local.note_cursor("");
+            self.local.save_cursor("");
             drop(std::fs::remove_dir_all(&self.copier.uploads));
-            self.local.note_sides(&self.sides_text());
+            self.local.save_sides(&self.sides_text());
         }
         Ok(())
     }
@@ -121,8 +121,8 @@ impl ObjectRoute {
         if is_full { self.refuse_emptied(tally).await } else { Ok(()) }
     }
 
-    /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes none,
-    /// so the source is probably the wrong place, or no longer mounted.
+    /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
+    /// objects, so the source's URI is probably wrong, or its disk is not mounted.
     async fn refuse_emptied(&self, tally: &Tally) -> Result<()> {
         let (sink, source) = (&self.copier.sink, &self.pipeline.src);
         let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
@@ -140,7 +140,7 @@ impl ObjectRoute {
         Ok(Pairs::new(*layout, source.list("", ""), copies).stream())
     }
 
-    /// Returns what an operator should know about the objects of a pass, in one sentence each.
+    /// Returns warnings about the objects that a pass left out or found rewritten.
     fn remarks(&self, tally: &Tally) -> Vec<String> {
         let rewritten = match self.logs {
             Some(_) => "files have forked from their copies, and continue in copies whose names end with `.fork-N`",

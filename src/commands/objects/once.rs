@@ -30,11 +30,11 @@ const LAST_PASS: Duration = Duration::from_secs(10);
 /// Copies all missing objects. The caller must own the pipeline.
 async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
     let begun = RealClock::default().wall();
-    waiting("the source and the destination to answer", route.meet()).await?;
+    waiting("the source and the destination to answer", route.connect()).await?;
     route.status.update(|status| status.state = State::Snapshot);
     route.pass(tally, &|_| {}).await?;
-    route.local.note_complete(begun);
-    route.local.note_cursor("");
+    route.local.save_complete(begun);
+    route.local.save_cursor("");
     Ok(())
 }
 
@@ -50,7 +50,7 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 /// Runs `clone`: copies all missing objects.
 ///
 /// # Errors
-/// If an object could not be copied, or if one differs. All other objects are copied then.
+/// If an object could not be copied, or differs from its copy. All other objects are still copied.
 pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route).await?;
@@ -70,7 +70,7 @@ pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
 }
 
 /// Runs `verify`: compares names and sizes, and all bytes if `contents` is set. With `repair`, also copies the missing
-/// objects. Returns the result, and the names of some objects, each after the word for its difference.
+/// objects. Returns the result, and example objects, each labelled `different` or `missing`.
 ///
 /// # Errors
 /// If a side cannot be read.
@@ -155,7 +155,7 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
     if let Some(view) = status::ask(&route.local).await? {
         return Ok(view);
     }
-    let (complete, ended) = (route.local.complete().filter(|_| route.has_met()), route.local.end());
+    let (complete, ended) = (route.local.complete().filter(|_| route.has_same_sides()), route.local.end());
     let mut reason = "no process of this machine runs the pipeline".to_owned();
     if complete.is_none() {
         reason += ", and none has completed the copy";
@@ -186,7 +186,7 @@ pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
             copied => is_whole = copied.is_ok(),
         },
     }
-    let complete = route.local.complete().filter(|_| route.has_met());
+    let complete = route.local.complete().filter(|_| route.has_same_sides());
     let age = |complete| if is_whole { 0.0 } else { (RealClock::default().wall() - complete) as f64 / 1e6 };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
     receipt.objects = Some(promote::Objects {

@@ -1,4 +1,4 @@
-//! `run` for objects: lists from time to time, and copies each announced recording at once.
+//! `run` for objects: lists both sides periodically, and copies each announced recording at once.
 //!
 //! Once both sides have answered, no error ends the pipeline. The status shows it, and the pipeline retries.
 
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::backoff;
 use crate::commands::control::{Handler, Request, Server};
-use crate::commands::objects::announcements::{Announcements, Look};
+use crate::commands::objects::announcements::{Announcements, Check};
 use crate::commands::objects::schedule::{Announced, DAY, Listing, Schedule};
 use crate::commands::objects::{ObjectRoute, difference};
 use crate::commands::run::PROMOTED;
@@ -32,24 +32,24 @@ use crate::source::Fut;
 use crate::telemetry::names;
 use crate::telemetry::waits::waiting;
 
-/// Pause between two looks at the schedule, the announcements and the status.
-const LOOK: Duration = Duration::from_millis(100);
-/// How often a listing saves how far it has come.
+/// How often to poll the schedule, the announcements and the status.
+const POLL: Duration = Duration::from_millis(100);
+/// How often a listing saves its progress.
 const SAVE_EVERY: Duration = Duration::from_millis(250);
-/// LIMIT: how long the first listing waits for the announcements to begin. If they begin later, it is repeated.
+/// LIMIT: how long the first listing waits for announcements to begin. If they begin later, the listing is repeated.
 const FIRST_WAIT: Duration = Duration::from_secs(5);
 /// LIMIT: how long a stopping pipeline still copies announced recordings.
 const DRAIN: Duration = Duration::from_secs(5);
 /// LIMIT: the longest pause between two attempts while a side does not answer.
 const DOWN_PAUSE: Duration = Duration::from_secs(5);
-/// LIMIT: how many times to retry a session that has no objects. Its event may be a moment faster than its recording.
+/// LIMIT: how many times to retry a session that has no objects. The audit event may arrive before the recording.
 const EMPTY_RETRIES: u32 = 3;
 
 /// The source of a pipeline's announcements.
 pub struct Announcer {
     /// The status of the pipeline that copies the audit events.
     pub status: Shared,
-    /// The announcements that this pipeline has made.
+    /// The recordings that the audit pipeline has announced.
     pub queue: Arc<Announcements>,
 }
 
@@ -78,12 +78,12 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: wa
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
     };
-    route.local.note_end("");
+    route.local.save_end_reason("");
     let (halt, mut halted) = watch::channel(false);
     let (_open, closed) = watch::channel(false);
     let schedule = Arc::new(Mutex::new(Schedule::new(route.copier.layout, route.pipeline.list_every)));
     let serving = Server::bind(&route.local)?
-        .serve(Arc::new(Answers { status: route.status.clone(), halt, schedule: Arc::clone(&schedule) }), closed);
+        .serve(Arc::new(RunHandler { status: route.status.clone(), halt, schedule: Arc::clone(&schedule) }), closed);
     let ending = async {
         tokio::select! {
             biased;
@@ -108,7 +108,7 @@ async fn follow(
     let mut ending = std::pin::pin!(ending);
     tokio::select! {
         ended = &mut ending => return ended,
-        met = meet(route) => met?,
+        met = connect(route) => met?,
     }
     let follower = Follower { route, announcer, schedule };
     follower.schedule().complete = route.local.complete();
@@ -116,7 +116,7 @@ async fn follow(
         let ended = ending.await;
         let begun = Instant::now();
         while follower.open() > 0 && begun.elapsed() < DRAIN {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
         }
         ended
     };
@@ -127,11 +127,13 @@ async fn follow(
 }
 
 /// Waits until both sides answer. Retries a refusal only if these sides have accepted driftless before.
-async fn meet(route: &ObjectRoute) -> Result<()> {
+async fn connect(route: &ObjectRoute) -> Result<()> {
     let mut failures = 0;
     loop {
-        match waiting("the source and the destination to answer", route.meet()).await {
-            Err(error) if error.fault().passes() || (route.has_met() && error.fault().may_pass()) => {
+        match waiting("the source and the destination to answer", route.connect()).await {
+            Err(error)
+                if error.fault().is_transient() || (route.has_same_sides() && error.fault().is_recoverable()) =>
+            {
                 failures += 1;
                 pause_after(route, &error, failures, DOWN_PAUSE).await;
             }
@@ -174,18 +176,18 @@ impl Follower<'_> {
         matches!(status.state, State::CatchingUp | State::Following).then_some(Announced { losses, until })
     }
 
-    /// Makes each listing when it is due. Never returns.
+    /// Runs each listing when it is due. Never returns.
     async fn list(&self) -> Result<()> {
         let begun = Instant::now();
         while self.announcer.is_some() && self.announced().is_none() && begun.elapsed() < FIRST_WAIT {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
         }
         let mut remarks = Vec::new();
         let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
             let (begun, announced) = (now(), self.announced());
             let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.stands_by()) else {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL).await;
                 continue;
             };
             // Finish the listing of the last process first, so that a process that often crashes still makes progress.
@@ -211,13 +213,13 @@ impl Follower<'_> {
             let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
             if listing == Listing::Full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
-                route.local.note_cursor(&tally.done);
+                route.local.save_cursor(&tally.done);
             }
         };
         let (mut tally, mut failures) = (Tally { done: after, ..Tally::default() }, 0);
         while let Err(error) = route.pass(&mut tally, &progress).await {
             failures += 1;
-            // While a side is down, a retry costs one request, and an operator waits for it.
+            // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
             let Copier { source, sink, .. } = &*route.copier;
             let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
             let patience = Duration::from_micros(self.schedule().patience.unsigned_abs());
@@ -225,12 +227,12 @@ impl Follower<'_> {
         }
         route.status.update(|status| status.reason.clear());
         if !route.local.cursor().is_empty() {
-            route.local.note_cursor("");
+            route.local.save_cursor("");
         }
         tally
     }
 
-    /// Reports a full listing. `remarks` holds those of the last one, which the log does not repeat.
+    /// Reports a full listing. Logs only the warnings that are not in `remarks`, those of the previous listing.
     fn report_listing(&self, tally: &Tally, remarks: &mut Vec<String>) {
         let stream = &self.route.pipeline.name;
         counter!(names::LISTINGS, "stream" => stream.clone()).increment(1);
@@ -245,7 +247,7 @@ impl Follower<'_> {
         self.concern(difference(tally));
     }
 
-    /// Sets the problem that a person must solve, and logs it if it is new.
+    /// Sets the status to a problem that the operator must solve, and logs it if it is new.
     fn concern(&self, concern: Option<String>) {
         let before = self.route.status.update(|status| std::mem::replace(&mut status.concern, concern.clone()));
         if let Some(concern) = concern.filter(|concern| Some(concern) != before.as_ref()) {
@@ -262,12 +264,12 @@ impl Follower<'_> {
             looks.extend(std::iter::from_fn(|| queue.take()).take(free).map(|look| self.copy_session(queue, look)));
             tokio::select! {
                 Some(()) = looks.next() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL) => {}
             }
         }
     }
 
-    async fn copy_session(&self, queue: &Announcements, look: Look) {
+    async fn copy_session(&self, queue: &Announcements, look: Check) {
         let (stream, mut tally) = (&self.route.pipeline.name, Tally::default());
         let copied = pass(&self.route.copier, &look.session, &mut tally, &|_| {}).await;
         if let Err(error) = &copied {
@@ -292,7 +294,7 @@ impl Follower<'_> {
             let (complete, usual_age) = {
                 let mut schedule = self.schedule();
                 if stands_by {
-                    schedule.forget_listing();
+                    schedule.force_full_listing();
                 }
                 schedule.follow(announced);
                 // The audit events themselves are a few seconds old.
@@ -313,21 +315,21 @@ impl Follower<'_> {
             });
             if let Some(complete) = complete.filter(|complete| saved != Some(complete / 1_000_000)) {
                 saved = Some(complete / 1_000_000);
-                self.route.local.note_complete(complete);
+                self.route.local.save_complete(complete);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
         }
     }
 }
 
 /// Answers requests on the control socket.
-struct Answers {
+struct RunHandler {
     status: Shared,
     halt: watch::Sender<bool>,
     schedule: Arc<Mutex<Schedule>>,
 }
 
-impl Handler for Answers {
+impl Handler for RunHandler {
     fn handle(&self, request: Request) -> Fut<'_, Value> {
         Box::pin(async move {
             match request {
@@ -335,7 +337,7 @@ impl Handler for Answers {
                 Request::Stop => Ok(json!(self.halt.send_replace(true))),
                 // The client has copied the missing objects itself. A listing brings the status up to date.
                 Request::Repair => {
-                    self.schedule.lock().unwrap_or_else(PoisonError::into_inner).forget_listing();
+                    self.schedule.lock().unwrap_or_else(PoisonError::into_inner).force_full_listing();
                     Ok(json!({}))
                 }
                 Request::Head => Err(Error::config("the running pipeline of this name copies objects")),

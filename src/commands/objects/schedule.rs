@@ -1,7 +1,7 @@
 //! Decides when a pipeline lists its objects, and up to which time its copy is complete. Pure.
 //!
-//! A listing proves that the copy has every object from before the listing began. Announcements carry that proof
-//! forward, but only if none was missed since then.
+//! A listing proves that the copy has every object from before the listing began. After that, announcements keep the
+//! copy complete, as long as the pipeline misses none.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const SECOND: Micros = 1_000_000;
 /// A day in microseconds.
 pub(super) const DAY: Micros = 86_400 * SECOND;
 
-/// The state of the announcements at one moment, while their pipeline follows its source.
+/// The state of the announcements at one moment. Exists only while the audit pipeline follows its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Announced {
     /// Grows whenever announcements may have been missed.
@@ -65,11 +65,11 @@ impl Schedule {
     }
 
     /// Makes a full listing due. Call it after a repair, and while another process gets the announcements.
-    pub(super) fn forget_listing(&mut self) {
+    pub(super) fn force_full_listing(&mut self) {
         self.listed = None;
     }
 
-    /// Moves [`Schedule::complete`] forward, as far as the announcements prove.
+    /// Advances [`Schedule::complete`] to [`Announced::until`], if no announcement was missed.
     pub(super) fn follow(&mut self, announced: Option<Announced>) {
         if self.is_covered(announced) {
             self.complete = self.complete.max(announced.and_then(|announced| announced.until));
@@ -88,7 +88,7 @@ impl Schedule {
         is_older(self.complete, self.patience).then_some(listing)
     }
 
-    /// Notes a listing that has succeeded. `announced` is the state of the announcements when it began.
+    /// Records a successful listing. `announced` is the state of the announcements when it began.
     pub(super) fn finish(&mut self, listing: Listing, begun: Micros, announced: Option<Announced>) {
         if listing == Listing::Full {
             self.listed = Some((begun, announced.map(|announced| announced.losses)));

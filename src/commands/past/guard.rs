@@ -1,9 +1,9 @@
-//! Refuses destinations that must not get data from a journal's past, and marks a replica that gets such data anyway.
+//! Refuses destinations that `replay` and `restore` must not write to. Marks a replica that they overwrite anyway.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::{Covers, Work};
+use super::{Coverage, Work};
 use crate::backends::endpoint::Endpoint;
 use crate::commands::pages;
 use crate::commands::route::Route;
@@ -19,16 +19,16 @@ use crate::sink::Sink;
 use crate::store::Store;
 
 impl Work<'_> {
-    /// Fails if the destination must not get this data. `begins` says that none of the data is there yet.
+    /// Fails if the destination must not get this data. `begins` is true for a new run, and false for a resumed one.
     ///
     /// # Errors
     /// Config, with the reason.
-    pub(in crate::commands) async fn admit(&self, route: &Route, covers: &Covers, begins: bool) -> Result<()> {
+    pub(in crate::commands) async fn admit(&self, route: &Route, covers: &Coverage, begins: bool) -> Result<()> {
         self.refuse_source(route, covers).await?;
         if begins { self.refuse_foreign(route).await } else { Ok(()) }
     }
 
-    /// Fails if a cluster runs on the destination. Returns the guard that keeps looking for one.
+    /// Fails if a cluster runs on the destination. Returns the guard that repeats this check during the run.
     ///
     /// # Errors
     /// Live, if a cluster runs there.
@@ -47,7 +47,7 @@ impl Work<'_> {
     ///
     /// # Errors
     /// Config, if it is that database.
-    async fn refuse_source(&self, route: &Route, covers: &Covers) -> Result<()> {
+    async fn refuse_source(&self, route: &Route, covers: &Coverage) -> Result<()> {
         let Some(place) = route.sink.identity().await? else { return Ok(()) };
         let is_there = |partition: &PartitionId| {
             partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -84,7 +84,7 @@ impl Work<'_> {
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
         let mut is_foreign = |key: &[u8]| {
-            let takes = matches!(filter.say_of_image(key, &mut scratch), Some(Say::Take));
+            let takes = matches!(filter.verdict_of_image(key, &mut scratch), Some(Say::Take));
             classes::is_authority(key) && !(own.is_some() && takes)
         };
         if !holds(store.as_ref(), &mut is_foreign).await? {
@@ -97,8 +97,8 @@ impl Work<'_> {
         )))
     }
 
-    /// Fails if the destination holds items that the current filters leave out. Called before a run with other filters
-    /// starts over, because such items would stay.
+    /// Fails if the destination holds items that the current filters leave out. Call it before a run starts over with
+    /// other filters, because that run would not remove them.
     ///
     /// # Errors
     /// Config, if there are such items.
@@ -106,7 +106,7 @@ impl Work<'_> {
         let (Some(store), Layout::Teleport) = (&sink.store, sink.layout) else { return Ok(()) };
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
-        let mut is_left_out = |key: &[u8]| !matches!(filter.say_of_image(key, &mut scratch), Some(Say::Take));
+        let mut is_left_out = |key: &[u8]| !matches!(filter.verdict_of_image(key, &mut scratch), Some(Say::Take));
         if !holds(store.as_ref(), &mut is_left_out).await? {
             return Ok(());
         }
@@ -122,7 +122,7 @@ impl Work<'_> {
     ///
     /// # Errors
     /// When the destination cannot be written.
-    pub(super) async fn tell_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
+    pub(super) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
         let stream = StreamId::new(self.configured.name.as_str());
         let Some(record) = sink.inspect(&stream).await?.filter(follows) else { return Ok(()) };
         if record.lanes.iter().all(|lane| lane.checkpoint.names(&StreamMark::Replaced.id())) {

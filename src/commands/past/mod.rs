@@ -1,18 +1,18 @@
-//! The common part of `replay` and `restore`: a pipeline that brings a piece of the journal to the destination, and
+//! The common part of `replay` and `restore`: a pipeline that writes a range of the journal to the destination, and
 //! then removes its own record there.
 //!
-//! This pipeline is a stream of its own, beside the configured one. The destination stores which piece the stream
+//! This pipeline is a stream of its own, beside the configured one. The destination stores which range the stream
 //! covers, together with its claim. So an interrupted run continues to the same end, and a different request is not
 //! mixed with it. The configured source is never contacted.
 
-mod around;
 mod guard;
+mod wrappers;
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use self::around::{Firm, Guest, Unwalked};
+use self::wrappers::{KeepExisting, NoResync, NoScan};
 use crate::backends::endpoint::{Side, past as endpoint};
 use crate::commands::journal::Bound;
 use crate::commands::local::Local;
@@ -43,15 +43,15 @@ pub(super) struct Work<'c> {
     pub(super) over: bool,
 }
 
-/// The line in the text of [`Covers::extent`] that says that the journal had no later changes.
+/// [`Coverage::extent`] writes this line if the journal had no changes after the end of the range.
 const NOTHING_LATER: &str = "nothing later";
 
-/// The piece of the journal that a replay or restore covers, as the destination stores it.
+/// The range of the journal that a replay or restore covers, as the destination stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Covers {
+pub(super) struct Coverage {
     /// The request, in the words of the command line.
     pub(super) request: String,
-    /// Number of the snapshot with which the piece begins; 0 if there is none.
+    /// Number of the snapshot with which the range begins; 0 if there is none.
     pub(super) snapshot: u64,
     pub(super) begin: Checkpoint,
     /// The first frame of the journal to read; see [`Span::frame`].
@@ -62,7 +62,7 @@ pub(super) struct Covers {
     pub(super) later: bool,
 }
 
-impl Covers {
+impl Coverage {
     /// Returns the text that the destination stores: these values, and then what the stream's filter covers.
     fn extent(&self, filter: &str) -> String {
         let mut text = format!("{}\nsnapshot {}\nframe {}\n", self.request, self.snapshot, self.frame);
@@ -152,8 +152,8 @@ impl<'c> Work<'c> {
         read.map_err(|error| error.during(self.attempt()))
     }
 
-    /// Returns the piece of the journal to bring to the destination.
-    pub(super) fn span(&self, covers: &Covers) -> Span {
+    /// Returns the range of the journal to write to the destination.
+    pub(super) fn span(&self, covers: &Coverage) -> Span {
         Span {
             disk: Arc::clone(&self.log.disk),
             keys: self.log.keys.clone(),
@@ -177,12 +177,12 @@ impl<'c> Work<'c> {
     ///
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
-    pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Covers>> {
+    pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Coverage>> {
         let side = open(self.config, self.configured, Side::Sink)?;
         let sink = side.sink.as_ref().ok_or_else(|| Error::bug(format!("open {}: no sink", self.stream)))?;
         let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
-        let covered = Covers::read(&record.scope.extent);
+        let covered = Coverage::read(&record.scope.extent);
         if self.force && covered.as_ref().is_none_or(|(covers, under)| covers.request != request || *under != filter) {
             if covered.is_none_or(|(_, under)| under != filter) {
                 self.refuse_leftovers(&side).await?;
@@ -225,9 +225,9 @@ impl<'c> Work<'c> {
         extent.join("\n")
     }
 
-    /// Opens a route from the journal to the destination. `past` has the changes, and `store` the snapshot's items, if
-    /// there is a snapshot. Puts `covers` and the filter into the route's scope. The destination stores the scope, so
-    /// an interrupted run can continue.
+    /// Opens a route from the journal to the destination. `past` has the changes, and `store` has the snapshot's items,
+    /// if any. Puts `covers` and the filter into the route's scope. The destination stores the scope, so an interrupted
+    /// run can continue.
     ///
     /// # Errors
     /// Config, if the destination cannot be opened.
@@ -236,7 +236,7 @@ impl<'c> Work<'c> {
         past: Arc<Past>,
         store: Arc<dyn Store>,
         tables: &[Arc<Table>],
-        covers: &Covers,
+        covers: &Coverage,
     ) -> Result<Route> {
         let place = format!("journal {}", self.log.name);
         let mut route =
@@ -270,24 +270,24 @@ impl<'c> Work<'c> {
         let halting = tokio::spawn(until_either(past.done(), stop, halt));
         let (owner, configured) = (ownership.owner().clone(), self.configured);
         let mut pipeline = work::pipeline(&route, self.config, configured, owner, false, status, halted)?;
-        pipeline.source = Arc::new(Firm(Arc::clone(&pipeline.source)));
+        pipeline.source = Arc::new(NoResync(Arc::clone(&pipeline.source)));
         pipeline.guard = guard;
         // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
-        pipeline.settings.by_difference = false;
+        pipeline.settings.starts_with_diff = false;
         pipeline.settings.force = false;
         if self.over {
-            pipeline.sink = Arc::new(Guest(Arc::clone(&pipeline.sink)));
-            pipeline.sink_store = Arc::new(Unwalked(Arc::clone(&pipeline.sink_store)));
+            pipeline.sink = Arc::new(KeepExisting(Arc::clone(&pipeline.sink)));
+            pipeline.sink_store = Arc::new(NoScan(Arc::clone(&pipeline.sink_store)));
         }
         if let Some(sink) = &route.sink.sink {
-            self.tell_replica(sink.as_ref(), ownership.owner()).await?;
+            self.mark_replica(sink.as_ref(), ownership.owner()).await?;
         }
         let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
         let result = pipeline.run(&mut repairs).await;
         // Mark the replica again. After the first mark, the replica's own pipeline may have compared both sides before
         // our last writes arrived.
         if let Some(sink) = &route.sink.sink {
-            let told = self.tell_replica(sink.as_ref(), ownership.owner()).await;
+            let told = self.mark_replica(sink.as_ref(), ownership.owner()).await;
             if result.is_ok() {
                 told?;
             }
@@ -381,8 +381,7 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
     }
 }
 
-/// Returns two times of a journal: its creation, by its writer's clock, and the latest commit time in it. An unknown
-/// time is 0.
+/// Returns when a journal was created, by its writer's clock, and its latest commit time. An unknown time is 0.
 pub(super) fn reach(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
     let segments = list(disk)?;
     let made = segments.first().map_or(0, |first| first.made);

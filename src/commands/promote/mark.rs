@@ -1,4 +1,4 @@
-//! Marks a store as the live one after a promotion, and ends the mark later; see [`Promotion`].
+//! Reads and writes the promotion mark, which says that a store is the live one; see [`Promotion`].
 //!
 //! When a later promotion makes the other side the live store, driftless replaces the old mark by an end mark. The end
 //! mark tells later processes that this side is a copy again, even if the other side does not answer.
@@ -14,10 +14,10 @@ use crate::engine::clock::{Clock as _, RealClock};
 use crate::error::{Error, Result};
 use crate::model::{Claim, Micros, Owner, Promotion};
 
-/// LIMIT: how long a side may take to say when it was promoted.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// LIMIT: how long the source may take to read or write its promotion mark.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the mark of the destination, if it is the live store now.
+/// Returns the destination's promotion mark, if the destination is the live store now.
 ///
 /// # Errors
 /// When the destination does not answer.
@@ -30,12 +30,12 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
     Ok((!is_other).then_some(mark))
 }
 
-/// Marks the destination as the live store. `receipt` is JSON. If the source `answers`, first ends the source's mark.
-/// Returns a warning if that fails.
+/// Marks the destination as the live store. `receipt` is JSON. If the source `answers`, first replaces the source's
+/// mark by an end mark, and returns a warning if that fails.
 ///
 /// # Errors
 /// When the destination does not answer, or when another process left a mark at the same moment.
-pub async fn leave(route: &Route, owner: &Owner, receipt: String, answers: bool) -> Result<Option<String>> {
+pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bool) -> Result<Option<String>> {
     let other = if answers { other(route).await } else { None };
     let known = known(&route.sink).await?;
     // The latest mark counts. So date this one after both earlier marks, even if this machine's clock is behind.
@@ -47,7 +47,7 @@ pub async fn leave(route: &Route, owner: &Owner, receipt: String, answers: bool)
     let mut warning = None;
     if let (Some(source), Some(_)) = (&route.source_as_sink, other.filter(Promotion::is_live)) {
         let ended = async { write(source, owner, &Promotion::ended(at), self::known(source).await?.epoch).await };
-        let ended = tokio::time::timeout(PATIENCE, ended).await;
+        let ended = tokio::time::timeout(TIMEOUT, ended).await;
         warning = (!matches!(ended, Ok(Ok(())))).then(|| {
             "`driftless gate` may still let auth servers start on the old source; start none there until driftless \
              copies into it"
@@ -58,14 +58,14 @@ pub async fn leave(route: &Route, owner: &Owner, receipt: String, answers: bool)
     Ok(warning)
 }
 
-/// Ends the destination's mark if the source was promoted later, or if the user lets driftless write over a live
-/// cluster. In the second case, keeps the mark if the destination will refuse the stream anyway. Call this before the
-/// first write.
+/// Replaces the destination's promotion mark by an end mark if the source was promoted later, or if the user lets
+/// driftless write over a live cluster. In the second case, keeps the mark if the destination will refuse the stream
+/// anyway. Call this before the first write.
 ///
 /// # Errors
 /// When the destination does not answer.
 pub async fn end_earlier(route: &Route, configured: &Pipeline, owner: &Owner) -> Result<()> {
-    let Known { mark: known, epoch } = known(&route.sink).await?;
+    let StoredMark { mark: known, epoch } = known(&route.sink).await?;
     let at = match &known {
         Some(known) if route.overwrites => {
             let is_admitted = configured.force || configured.snapshot == Snapshot::Diff;
@@ -81,24 +81,24 @@ pub async fn end_earlier(route: &Route, configured: &Pipeline, owner: &Owner) ->
     }
 }
 
-/// The mark of a store.
-struct Known {
+/// A store's promotion mark, as read from its record.
+struct StoredMark {
     mark: Option<Promotion>,
     /// Epoch of the mark's record. Each new mark raises it.
     epoch: Option<u64>,
 }
 
-async fn known(side: &Endpoint) -> Result<Known> {
+async fn known(side: &Endpoint) -> Result<StoredMark> {
     let sink = side.sink.as_deref().ok_or_else(|| Error::bug("read a mark: the store is not open for writing"))?;
     let record = sink.inspect(&side.promotion_stream()).await?;
     let epoch = record.as_ref().and_then(|record| Some(record.lanes.first()?.epoch));
-    Ok(Known { mark: record.as_ref().map(Promotion::of), epoch })
+    Ok(StoredMark { mark: record.as_ref().map(Promotion::of), epoch })
 }
 
-/// Returns the mark of the source, if it answers.
+/// Returns the source's promotion mark; `None` if it has none or does not answer.
 async fn other(route: &Route) -> Option<Promotion> {
     let source = route.source_as_sink.as_ref()?;
-    tokio::time::timeout(PATIENCE, known(source)).await.ok()?.ok()?.mark
+    tokio::time::timeout(TIMEOUT, known(source)).await.ok()?.ok()?.mark
 }
 
 /// Replaces the mark that has the epoch `seen` by `mark`.

@@ -1,7 +1,7 @@
 //! `promote`: makes the copy the live store of its cluster.
 //!
-//! 1. Look: does the source answer, is the copy complete, can an auth server start on it? `--dry-run` ends here.
-//! 2. Stop the process that runs the pipeline, and bring over what is left: from the source, or from the journal.
+//! 1. Check: does the source answer, is the copy complete, can an auth server start on it? `--dry-run` ends here.
+//! 2. Stop the process that runs the pipeline, and copy the remaining changes from the source or the journal.
 //! 3. Compare both sides, if the source answers.
 //! 4. Fence: claim every lane, so that no earlier process can write any more.
 //! 5. Mark the destination, so that no later process writes there; see [`Promotion`].
@@ -18,8 +18,8 @@ use serde_json::{Map, Value};
 
 use crate::backends::converters::bodies;
 use crate::commands::cluster::{self, Contents};
-pub(super) use crate::commands::promote::bring_over::own;
-use crate::commands::promote::bring_over::{bring_over, stop_others};
+pub(super) use crate::commands::promote::catch_up::own;
+use crate::commands::promote::catch_up::{catch_up, stop_others};
 use crate::commands::promote::seal::{drop_slot, release, seal, sink};
 use crate::commands::route::Route;
 use crate::commands::view::was_consistent;
@@ -33,19 +33,19 @@ use crate::filter::rules::Rules;
 use crate::model::{Layout, Micros, StreamRecord};
 use crate::objects::layout::Layout as ObjectLayout;
 
-mod bring_over;
+mod catch_up;
 pub mod mark;
 pub mod seal;
 
 /// LIMIT: how long the source may take to name its auth servers.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Why a copy may be old although it is complete.
-const AGED: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The warning for a copy that is complete, but may be out of date.
+const STALE: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
 
 /// What the user has confirmed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Confirmed {
-    /// The source is lost, and with it the changes that have not arrived.
+    /// The source is lost, and the user accepts the loss of the changes that were not copied.
     pub source_lost: bool,
     /// No auth server runs on the source any more.
     pub servers_stopped: bool,
@@ -55,10 +55,10 @@ pub struct Confirmed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
-    /// It answers, so the copy gets everything.
+    /// The source answers, so the copy gets all changes.
     #[default]
     Answers,
-    /// It does not answer.
+    /// The source does not answer.
     Lost,
 }
 
@@ -100,8 +100,8 @@ pub struct Receipt {
     pub warnings: Vec<String>,
     /// Duration in seconds, without the time that the operator took to answer.
     pub seconds: f64,
-    /// All pipelines that were promoted together. Set only in the mark, which pipelines into one PostgreSQL database
-    /// share.
+    /// All pipelines that were promoted together. Set only in the promotion mark, because all pipelines into one
+    /// PostgreSQL database share one mark.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub with: Vec<String>,
 }
@@ -115,7 +115,7 @@ pub struct Objects {
     pub count: Option<u64>,
 }
 
-/// Says what a promotion of this pipeline would do. Changes nothing.
+/// Returns what a promotion of this pipeline would do. Changes nothing.
 ///
 /// # Errors
 /// When the destination does not answer.
@@ -140,13 +140,13 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         // Look at the record first: a process that has just started does not know yet whether the copy was complete.
         Some(record) if was_consistent(&record.frontier()) => {}
         _ if view.was_consistent => {}
-        Some(record) if status::is_copied_once(record) => receipt.warnings.extend(is_lost.then(|| AGED.to_owned())),
-        None if is_lost && is_cluster => receipt.warnings.push(AGED.to_owned()),
+        Some(record) if status::is_copied_once(record) => receipt.warnings.extend(is_lost.then(|| STALE.to_owned())),
+        None if is_lost && is_cluster => receipt.warnings.push(STALE.to_owned()),
         _ if view.reason.starts_with("the copy is") => receipt.refusals.push(view.reason),
         _ => receipt.refusals.push(format!("the copy is not complete: {}", view.reason)),
     }
     if let Some(record) = record.as_ref().filter(|_| is_lost)
-        && status::is_moved(&route, record, status::RETRIES).await?
+        && status::is_run_elsewhere(&route, record, status::LONG_OWNER_WATCH).await?
     {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";
         receipt.refusals.push(why.to_owned());
@@ -171,12 +171,12 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     Ok(receipt)
 }
 
-/// Reads what the destination holds. Reads no raw tables or keys: they hold no cluster, may be large, and only the
-/// source knows which of them are copies.
+/// Reads what the destination holds. Skips a raw layout: it holds no cluster and may be large, and only the source
+/// knows which tables or keys are copies.
 async fn contents(route: &Route) -> Result<Contents> {
     match &route.whole_sink {
         Some(store) if route.sink.layout == Layout::Teleport => {
-            cluster::read_soon(&**store, &*bodies(route.sink.backend)?).await
+            cluster::read_with_timeout(&**store, &*bodies(route.sink.backend)?).await
         }
         _ => Ok(Contents::default()),
     }
@@ -210,7 +210,7 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
     }
     let logs = copies(ObjectLayout::AuditLog).map(|dst| {
         format!(
-            "the audit log files are in {dst}; make that folder `log` in `data_dir`, or the one in `audit_events_uri`"
+            "the audit log files are in {dst}; use that folder as `log` in `data_dir`, or name it in `audit_events_uri`"
         )
     });
     receipt.warnings.extend(logs);
@@ -227,7 +227,7 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
     receipt.storage.extend(recordings.map(|dst| ("audit_sessions_uri".to_owned(), dst.uri.as_str().into())));
 }
 
-/// Notes what the pipeline's rules have kept out of the copy.
+/// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
 fn filtered(pipeline: &Pipeline, receipt: &mut Receipt) {
     let Rules { include, exclude, drop, profile, rename, replace } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
@@ -274,7 +274,7 @@ pub async fn promote(
     let config = Arc::new(config);
     let all = async {
         stop_others(&config).await?;
-        let has_run = bring_over(&config, &mut open).await?;
+        let has_run = catch_up(&config, &mut open).await?;
         seal(&config, open, has_run, begun, done).await
     };
     all.await.map_err(|error: Error| {
@@ -286,7 +286,7 @@ pub async fn promote(
 ///
 /// # Errors
 /// Config, with the names of both.
-pub fn refuse_twins(config: &Config) -> Result<()> {
+pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
     for one in config.pipelines.iter().filter(|one| one.dst.layout() == Layout::Teleport) {
         let is_twin = |name: &&String| **name != one.name && config.pipelines.iter().any(|two| two.name == **name);
         if let Some(twin) = one.shares.iter().find(is_twin) {
@@ -332,7 +332,7 @@ fn guard(route: &Route) -> Option<Guard> {
 async fn servers(route: &Route) -> Result<Vec<String>> {
     let Some(guard) = guard(route) else { return Ok(Vec::new()) };
     let silent = |_| Error::transient("read the heartbeats of the source: it has stopped answering; try again");
-    tokio::time::timeout(PATIENCE, guard.source_servers()).await.map_err(silent)?
+    tokio::time::timeout(TIMEOUT, guard.source_servers()).await.map_err(silent)?
 }
 
 /// Returns the time up to which the copy has every change of a lost source, or `None` if it is unknown. The time comes

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::commands::owner::Ownership;
-use crate::commands::promote::bring_over::own;
+use crate::commands::promote::catch_up::own;
 use crate::commands::promote::{Receipt, Source, contents, mark};
 use crate::commands::route::Route;
 use crate::commands::view::was_consistent;
@@ -15,24 +15,24 @@ use crate::model::{Claim, Level, Owner, StreamId, StreamRecord};
 use crate::sink::Sink;
 
 /// LIMIT: how long the source may take to drop a slot.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long to wait for a source that was lost. If it answers in this time, the promotion stops.
-const BACK: Duration = Duration::from_secs(2);
+const LOST_SOURCE_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to claim the lanes.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 /// LIMIT: how many times to try to claim the lanes while other processes claim them first.
 const TRIES: u32 = 20;
 
 /// A copy that no other process of this machine can write to while this value lives.
-struct Held<'c> {
+struct LockedCopy<'c> {
     pipeline: &'c Pipeline,
     route: Route,
     ownership: Ownership,
     receipt: Receipt,
 }
 
-/// Fences every writer, leaves the marks, and removes the pipelines' records. `has_run` says whether the copies have
-/// changed since the receipts were made. Calls `done` with each receipt.
+/// Fences every writer, writes the promotion marks, and removes the pipelines' records. `has_run` says whether the
+/// copies have changed since the receipts were made. Calls `done` with each receipt.
 ///
 /// # Errors
 /// Transient, if a lost source answers again, or if a side does not answer.
@@ -47,22 +47,22 @@ pub async fn seal(
     for (pipeline, receipt) in config.pipelines.iter().zip(receipts) {
         let route = Route::open(config, pipeline)?;
         let ownership = own(&route.local).await?;
-        all.push(Held { pipeline, route, ownership, receipt });
+        all.push(LockedCopy { pipeline, route, ownership, receipt });
     }
     for held in &mut all {
         held.check(has_run).await?;
     }
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
-    for Held { route, ownership, receipt, .. } in &mut all {
+    for LockedCopy { route, ownership, receipt, .. } in &mut all {
         receipt.promoted = true;
         receipt.seconds += begun.elapsed().as_secs_f64();
         let marked = Receipt { with: with.clone(), ..receipt.clone() };
         let written = serde_json::to_string(&marked).map_err(|_| Error::bug("promote: write the receipt"))?;
-        let warning = mark::leave(route, ownership.owner(), written, receipt.source == Source::Answers).await?;
+        let warning = mark::set_live(route, ownership.owner(), written, receipt.source == Source::Answers).await?;
         receipt.warnings.extend(warning);
     }
-    for Held { pipeline, route, ownership, receipt } in &mut all {
-        // The record goes last: as long as it exists, the next `promote` repeats these steps.
+    for LockedCopy { pipeline, route, ownership, receipt } in &mut all {
+        // Remove the record last: as long as it exists, the next `promote` repeats these steps.
         receipt.warnings.extend(drop_slot(config, pipeline, route).await);
         release(route, sink(route)?, ownership.owner()).await?;
         done(receipt)?;
@@ -70,11 +70,11 @@ pub async fn seal(
     Ok(())
 }
 
-impl Held<'_> {
+impl LockedCopy<'_> {
     /// Fences every writer. Fails if the copy or its source has changed since the operator confirmed the promotion.
     async fn check(&mut self, has_run: bool) -> Result<()> {
         let (name, route) = (&self.pipeline.name, &self.route);
-        let head = tokio::time::timeout(BACK, status::head(route));
+        let head = tokio::time::timeout(LOST_SOURCE_WAIT, status::head(route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
             return Err(Error::transient(format!("promote {name}: the source answers again; start `promote` again")));
         }
@@ -85,7 +85,7 @@ impl Held<'_> {
         if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
-                "promote {name}: the copy is being corrected; wait until it is complete"
+                "promote {name}: a resync is correcting the copy; wait until it is complete"
             )));
         }
         Ok(())
@@ -110,7 +110,7 @@ pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route) -> O
     if !route.source.has_slot() || (others && shared::is_journaled(pipeline)) {
         return None;
     }
-    let dropped = tokio::time::timeout(PATIENCE, route.source.drop_slot()).await;
+    let dropped = tokio::time::timeout(TIMEOUT, route.source.drop_slot()).await;
     let is_gone = matches!(dropped, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
         format!(
@@ -146,7 +146,7 @@ async fn fence(sink: &dyn Sink, stream: &StreamId, owner: &Owner) -> Result<Opti
         }
         match claimed {
             Ok(()) => return sink.inspect(stream).await,
-            Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(LOOK).await,
+            Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
             Err(error) => return Err(error),
         }
     }

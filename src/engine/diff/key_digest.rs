@@ -46,7 +46,7 @@ impl std::fmt::Display for KeyDigest {
 /// Returns the hash of a row's key, or `None` for a row that the digest leaves out. The seed is fixed, because the
 /// digest is stored.
 fn hash(row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<Option<u64>> {
-    if row.table.goes_along() || converter.expires(row, from_sink)? {
+    if row.table.is_pseudo() || converter.expires(row, from_sink)? {
         return Ok(None);
     }
     Ok(Some(FixedState::with_seed(0x636f_7079).hash_one((row.table.name.as_str(), row.key))))

@@ -1,8 +1,8 @@
-//! Looks up many keys in a store, in portions whose rows fit into memory.
+//! Looks up many keys in a store, in chunks whose rows fit into memory.
 //!
 //! The keys come from a page of another store. In this store, the rows of these keys may be a thousand times larger,
 //! for example if an operator has emptied a large column in the other store. So the first request asks for a few keys
-//! from all over the page. The largest average row in an answer so far decides how many keys come next.
+//! from all over the page. The highest average row size of any answer so far decides how many keys come next.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::store::Store;
 /// LIMIT: keys in the first request. Most pages have fewer, and take one request.
 const FIRST: usize = 256;
 
-/// LIMIT: largest size of one answer in bytes, estimated from earlier answers. It has room for several pages. So if the
-/// rows have an ordinary size, the second request gets all that are left.
+/// LIMIT: largest size of one answer in bytes, estimated from earlier answers. It has room for several pages. So with
+/// rows of ordinary size, the second request gets all remaining rows.
 const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.
-struct Slices {
+struct Chunks {
     /// Indices of the keys still to request, taken from the end.
     left: Vec<usize>,
     /// How many indices of `left` to request next.
@@ -27,7 +27,7 @@ struct Slices {
     each: usize,
 }
 
-impl Slices {
+impl Chunks {
     fn new(count: usize) -> Self {
         let step = count.div_ceil(FIRST).max(1);
         let (first, others): (Vec<_>, Vec<_>) = (0..count).rev().partition(|index| index % step == 0);
@@ -51,25 +51,25 @@ pub(crate) struct Lookup<'a> {
     store: &'a dyn Store,
     table: &'a Arc<Table>,
     keys: Vec<&'a [u8]>,
-    slices: Slices,
+    chunks: Chunks,
 }
 
 impl<'a> Lookup<'a> {
     pub(crate) fn new(store: &'a dyn Store, table: &'a Arc<Table>, keys: Vec<&'a [u8]>) -> Self {
-        let slices = Slices::new(keys.len());
-        Self { store, table, keys, slices }
+        let chunks = Chunks::new(keys.len());
+        Self { store, table, keys, chunks }
     }
 
     /// Requests the next keys. Returns their indices, and the rows that the store has under these keys. Returns `None`
     /// when all keys were requested.
     pub(crate) async fn next(&mut self) -> Result<Option<(Vec<usize>, Batch)>> {
-        let asked = self.slices.next();
+        let asked = self.chunks.next();
         if asked.is_empty() {
             return Ok(None);
         }
         let keys: Vec<&[u8]> = asked.iter().map(|&index| self.keys[index]).collect();
         let rows = self.store.get(self.table, &keys, Batch::unpooled()).await?;
-        self.slices.answered(asked.len(), rows.bytes());
+        self.chunks.answered(asked.len(), rows.bytes());
         Ok(Some((asked, rows)))
     }
 }
@@ -80,10 +80,10 @@ mod tests {
 
     /// Requests all keys of a page. Returns the bytes of the heaviest answer, and the number of answers.
     fn ask(count: usize, weigh: impl Fn(usize) -> usize) -> (usize, usize) {
-        let mut slices = Slices::new(count);
+        let mut chunks = Chunks::new(count);
         let (mut seen, mut heaviest, mut answers) = (vec![false; count], 0, 0);
         loop {
-            let slice = slices.next();
+            let slice = chunks.next();
             if slice.is_empty() {
                 break;
             }
@@ -92,7 +92,7 @@ mod tests {
                 assert!(!std::mem::replace(&mut seen[index], true), "each key is requested once");
             }
             let bytes = slice.iter().map(|&index| weigh(index)).sum();
-            slices.answered(slice.len(), bytes);
+            chunks.answered(slice.len(), bytes);
             (heaviest, answers) = (heaviest.max(bytes), answers + 1);
         }
         assert!(seen.iter().all(|seen| *seen), "every key is requested");

@@ -1,7 +1,7 @@
 //! Pairs the rows of two scans by key, like a merge join. Pure: the caller reads the pages and passes the time.
 //!
-//! Most stores scan in the same order, so nearly every row meets its counterpart in the other scan's current page. The
-//! caller looks up only the rest. If the orders differ, fewer rows meet, and the result stays the same.
+//! Most stores scan in the same order, so nearly every row finds its counterpart in the other scan's current page. The
+//! caller looks up only the unpaired rows. If the orders differ, fewer rows are paired, but the result is the same.
 
 use crate::convert::Converter;
 use crate::engine::diff::compare;
@@ -11,7 +11,7 @@ use crate::model::{Batch, Micros};
 /// A page of one scan.
 pub(super) struct Page {
     pub(super) rows: Batch,
-    /// Whether each row has met its counterpart.
+    /// For each row, whether the other scan has returned a row with the same key.
     paired: Vec<bool>,
     /// Indices of the source's rows that differ from their counterparts.
     pub(super) differing: Vec<usize>,
@@ -22,7 +22,7 @@ impl Page {
         Self { paired: vec![false; rows.len()], rows, differing: Vec::new() }
     }
 
-    /// Returns the indices and the keys of the rows that have met no counterpart.
+    /// Returns the indices and the keys of the rows that are not paired.
     pub(super) fn unpaired(&self) -> (Vec<usize>, Vec<&[u8]>) {
         (0..self.rows.len()).filter(|index| !self.paired[*index]).map(|index| (index, self.rows.key(index))).unzip()
     }
@@ -33,7 +33,7 @@ impl Page {
     }
 }
 
-/// A page that can meet no more counterparts.
+/// A page that the merge has finished with.
 pub(super) enum Finished {
     Source(Page),
     Sink(Page),

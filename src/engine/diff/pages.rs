@@ -17,11 +17,11 @@ pub struct Pages<'a> {
 impl<'a> Pages<'a> {
     /// Creates a reader of all pages of a range, of about `fill` bytes each.
     pub fn new(store: &'a dyn Store, range: &'a Range, fill: usize) -> Self {
-        Self::behind(store, range, fill, Position::Start)
+        Self::starting_after(store, range, fill, Position::Start)
     }
 
     /// Creates a reader of the pages after the position `after`, of about `fill` bytes each.
-    pub fn behind(store: &'a dyn Store, range: &'a Range, fill: usize, after: Position) -> Self {
+    pub fn starting_after(store: &'a dyn Store, range: &'a Range, fill: usize, after: Position) -> Self {
         Self { store, range, after, fill }
     }
 

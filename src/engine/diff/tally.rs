@@ -11,7 +11,7 @@ pub struct Tally {
     pub different: u64,
     /// Rows that only the sink had.
     pub extra: u64,
-    /// Rows that only the sink had and that were kept, because they may belong to others (`force` without `prune`).
+    /// Rows that only the sink had and that were kept, because another program may own them (`force` without `prune`).
     pub kept: u64,
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Scans both stores at the same time and merges their pages. A key whose rows do not match is a *suspect*.
 //!
-//! A key counts as different only if two looks in a row find the same difference. In each look, the source's row must
-//! be the same before and after the copy has caught up. So each look requests the source's head, and waits until the
-//! *frontier* covers it. The frontier is the checkpoint up to which the sink has all changes. One look is not enough: a
-//! row that changes back and forth can look unchanged.
+//! A key counts as different only if two checks in a row find the same difference. In each check, the source's row must
+//! be the same before and after the copy has caught up. So each check requests the source's head, and waits until the
+//! *frontier* covers it. The frontier is the checkpoint up to which the sink has all changes. One check is not enough:
+//! a row that changes back and forth can look unchanged.
 //!
-//! A key that changes at every look is *unsettled*, not different. If no process advances the frontier, the first look
-//! decides, and the verdict says so (`live: false`).
+//! A key that changes during every check is *unsettled*, not different. If no process advances the frontier, the first
+//! check decides, and the verdict says so (`live: false`).
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -31,17 +31,17 @@ use crate::source::{Fut, Source};
 use crate::store::{Range, Store};
 use crate::telemetry::waits::Waiting;
 
-/// LIMIT: how many times to look at a key that keeps changing. A key that changes every time is counted as unsettled.
-const LOOKS: u32 = 10;
+/// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
+const CHECKS_MAX: u32 = 10;
 
-/// LIMIT: pause before each of the first four looks at the values of sequences. The source's stream reads these values
+/// LIMIT: pause before each of the first four checks of the values of sequences. The source's stream reads these values
 /// only every two seconds.
-const BEHIND: Duration = Duration::from_secs(1);
+const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// LIMIT: parts of a cluster's keys that are compared at the same time, so that a failover waits less for the stores.
+/// LIMIT: parts of a cluster's key range to compare in parallel. This shortens the comparison during a failover.
 const PARTS: usize = 4;
 
 /// LIMIT: bytes of a key that separates two parts. Every store accepts a printable key of this length as a bound.
@@ -82,13 +82,13 @@ pub struct Verdict {
     pub extra: u64,
     /// Rows that differ.
     pub different: u64,
-    /// Rows that changed at every look.
+    /// Rows that changed during every check, so that they could not be compared.
     pub unsettled: u64,
     /// Rows of the source that are left out because the sink cannot hold them.
     pub left_out: u64,
     /// The source's head when the comparison ended.
     pub head: Checkpoint,
-    /// Tables that were not compared because the source refuses to show them.
+    /// Tables that were not compared because the source refuses access to them.
     pub refused: Vec<Unseen>,
     /// Some of the differing keys, with their tables.
     pub samples: Vec<(String, Vec<u8>, Difference)>,
@@ -128,7 +128,7 @@ impl Verdict {
 /// Compares all rows of both sides. `show` is the number of differing keys to name.
 ///
 /// # Errors
-/// When a side cannot be read. If the source refuses to show one table, the others are still compared.
+/// When a side cannot be read. If the source refuses access to one table, the others are still compared.
 pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
     let mut verdict = Verdict { live: sides.live, ..Verdict::default() };
     let ranges = sides.source_store.ranges(1).await?;
@@ -156,7 +156,7 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
         }
     }
     let unseen = |(name, error): (&String, Error)| Unseen {
-        is_meant: true,
+        is_requested: true,
         ..Unseen::new(format!("table {name} was not compared: {error}"), "")
     };
     verdict.refused = refused.into_iter().map(unseen).collect();
@@ -167,7 +167,7 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
 /// A range of the source and a range of the sink, which should have the same keys.
 type Part = [Option<Range>; 2];
 
-/// Divides the ranges of both sides at the same keys, if they hold a cluster. Otherwise returns them as one part.
+/// If the stores hold a Teleport cluster, splits both ranges at the same keys. Otherwise returns them as one part.
 async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Result<Vec<Part>> {
     let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
     let Some(of_sink) = of_sink.filter(|_| sides.converter.heartbeats().is_some()) else { return Ok(undivided) };
@@ -197,7 +197,7 @@ async fn compare_part(sides: &Sides, table: &Arc<Table>, part: &Part, show: usiz
         while let Some(finished) = merge::step(&mut source, &mut sink, sides.converter.as_ref(), sides.clock.wall())? {
             match finished {
                 Finished::Source(page) => {
-                    if !table.goes_along() {
+                    if !table.is_pseudo() {
                         verdict.compared += page.rows.len() as u64;
                         for row in page.rows.rows() {
                             verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
@@ -234,7 +234,7 @@ fn scan<'a>(store: &'a dyn Store, range: Option<&'a Range>) -> (Fut<'a, ()>, mps
     (Box::pin(scanned), receiver)
 }
 
-/// Returns the suspects in a page of the source. Looks up the rows that the sink's scan has not shown in time.
+/// Returns the keys in a page of the source that may differ. Looks up in the sink the rows that the merge did not pair.
 async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), page.differing.clone());
     let mut others = Lookup::new(sides.sink_store.as_ref(), table, keys);
@@ -247,7 +247,8 @@ async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Re
     Ok(suspects.into_iter().map(|index| Suspect::new(page.rows.key(index))).collect())
 }
 
-/// Returns the suspects in a page of the sink. Looks up the rows that the source's scan has not shown in time.
+/// Returns the keys in a page of the sink that may be extra. Looks up in the source the rows that the merge did not
+/// pair.
 async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), Vec::new());
     let mut others = Lookup::new(sides.source_store.as_ref(), table, keys);
@@ -264,13 +265,13 @@ async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Resu
 /// A key whose rows may differ between the two sides.
 struct Suspect {
     key: Vec<u8>,
-    /// Hash of the source's body, read before the look waits for the copy to catch up.
+    /// Hash of the source's body, read before the check waits for the copy to catch up.
     before: Option<Body>,
-    /// Hashes of the bodies of both sides, if the last look found them different.
+    /// Hashes of the bodies of both sides, if the last check found them different.
     differed: Option<[Option<Body>; 2]>,
 }
 
-/// A hash of a body, to save memory. A collision costs at most one more look.
+/// A hash of a body, to save memory. A collision costs at most one more check.
 type Body = u64;
 
 const HASHER: FixedState = FixedState::with_seed(0x0076_6572_6966_7900);
@@ -289,7 +290,7 @@ fn keys(suspects: &[Suspect]) -> Vec<&[u8]> {
     suspects.iter().map(|suspect| suspect.key.as_slice()).collect()
 }
 
-/// Looks at the keys in `suspects` until each is equal, different, or has changed at every look.
+/// Checks the keys in `suspects` until each is equal, different, or has changed during every check.
 async fn judge(
     sides: &Sides,
     table: &Arc<Table>,
@@ -297,7 +298,7 @@ async fn judge(
     show: usize,
     verdict: &mut Verdict,
 ) -> Result<()> {
-    for turn in 1..=LOOKS {
+    for turn in 1..=CHECKS_MAX {
         if suspects.is_empty() {
             return Ok(());
         }
@@ -308,17 +309,17 @@ async fn judge(
             verdict.live = !head.is_empty() && frontier_passes(sides, &head).await?;
         }
         // The values of sequences arrive a little later than the changes.
-        let waits = verdict.live && table.goes_along() && turn < LOOKS / 2;
+        let waits = verdict.live && table.is_pseudo() && turn < CHECKS_MAX / 2;
         if waits {
-            sides.clock.sleep(BEHIND).await;
+            sides.clock.sleep(SEQUENCE_PAUSE).await;
         }
-        suspects = look(sides, table, suspects, (!waits).then_some(show), verdict).await?;
+        suspects = check_once(sides, table, suspects, (!waits).then_some(show), verdict).await?;
     }
     verdict.unsettled += suspects.len() as u64;
     Ok(())
 }
 
-/// Remembers the source's body of each key.
+/// Stores the hash of each key's source body in `before`.
 async fn remember(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -> Result<()> {
     let mut found = vec![None; suspects.len()];
     let mut source = Lookup::new(sides.source_store.as_ref(), table, keys(suspects));
@@ -332,9 +333,9 @@ async fn remember(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -
     Ok(())
 }
 
-/// Looks once at some keys on both sides. Returns the keys that need another look. `show` is the largest number of
-/// differing keys to name, or `None` if differing keys need another look, too.
-async fn look(
+/// Compares the keys in `suspects` once, and returns those that need another check. `show` is the largest number of
+/// differing keys to name, or `None` if differing keys need another check, too.
+async fn check_once(
     sides: &Sides,
     table: &Arc<Table>,
     suspects: Vec<Suspect>,
@@ -366,16 +367,16 @@ async fn look(
     Ok(again)
 }
 
-/// What one look finds for a key.
+/// The result of one check of a key.
 enum Found {
     Equal,
     Differs(Difference),
-    /// The key has changed, or differs in another way than at the last look.
+    /// The key has changed, or differs in another way than at the last check.
     Unclear(Option<[Option<Body>; 2]>),
 }
 
-/// Judges a key by its current rows in source and sink. If no process advances the frontier (`live` is false), one look
-/// decides.
+/// Judges a key by its current rows in source and sink. If no process advances the frontier (`live` is false), one
+/// check decides.
 fn find(
     converter: &dyn Converter,
     now: Micros,
@@ -450,23 +451,23 @@ mod tests {
         }
         let (one, two) = (Some(rows.row(0)), Some(rows.row(1)));
         let converter = memory::converter();
-        let look = |before, differed, both, live| {
+        let check_once = |before, differed, both, live| {
             let suspect = Suspect { before: body(before), differed, ..Suspect::new(b"k") };
             find(&*converter, 0, &suspect, both, live).unwrap()
         };
         // The source had `two` in between, and the sink has received it.
-        let Found::Unclear(Some(seen)) = look(one, None, [one, two], true) else {
+        let Found::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
             panic!("a single comparison decides nothing")
         };
-        assert!(matches!(look(two, Some(seen), [two, two], true), Found::Equal));
-        assert!(matches!(look(two, Some(seen), [one, two], true), Found::Unclear(None)));
+        assert!(matches!(check_once(two, Some(seen), [two, two], true), Found::Equal));
+        assert!(matches!(check_once(two, Some(seen), [one, two], true), Found::Unclear(None)));
         assert!(
-            matches!(look(two, Some(seen), [two, one], true), Found::Unclear(Some(_))),
+            matches!(check_once(two, Some(seen), [two, one], true), Found::Unclear(Some(_))),
             "the row differs in another way than before"
         );
-        assert!(matches!(look(one, Some(seen), [one, two], true), Found::Differs(Difference::Different)));
+        assert!(matches!(check_once(one, Some(seen), [one, two], true), Found::Differs(Difference::Different)));
         assert!(
-            matches!(look(one, None, [one, None], false), Found::Differs(Difference::Missing)),
+            matches!(check_once(one, None, [one, None], false), Found::Differs(Difference::Missing)),
             "no process runs, so one comparison is enough"
         );
     }

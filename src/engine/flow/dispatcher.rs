@@ -1,5 +1,5 @@
-//! Passes changes to the lanes. Numbers them, records how far each partition was passed on, and shows them to the open
-//! window of a resync.
+//! Passes changes to the lanes. Numbers each dispatch, records the position that each partition has reached, and lets
+//! the open window of a resync record the changed keys.
 
 use std::sync::Arc;
 
@@ -97,7 +97,7 @@ impl Dispatcher {
     }
 
     /// Makes each lane save the batch's heartbeats in its checkpoint before it writes them to the destination.
-    /// Otherwise the next process could take a copied heartbeat for that of a server on the destination.
+    /// Otherwise the next process could mistake a copied heartbeat for a server that runs on the destination.
     fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
         let Some(guard) = &self.guard else { return Ok(()) };
         guard.note(batch);

@@ -5,8 +5,8 @@
 //! they drop this mark.
 //!
 //! Invariant: forgetting never leaves one lane with the end and another one with nothing. After a crash, a mark in any
-//! lane proves that every lane has had the whole partition. Each lane has the mark, still has the end, or has dropped
-//! both. So the next owner repeats the first step.
+//! lane proves that every lane has committed the whole partition. Each lane has the mark, still has the end, or has
+//! dropped both. So the next owner repeats the first step.
 //!
 //! Decision 0020 says why a source may stop listing a closed partition. The engine requests the source's head. It
 //! forgets a partition that is missing there if all lanes had committed the partition's end before the request. The
@@ -19,7 +19,7 @@ use crate::model::{Checkpoint, PartitionId, Position, StreamMark};
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
 
-/// One step of forgetting, which every lane has to commit; see [`crate::engine::flow::dispatcher::Dispatcher::mark`].
+/// A change of the checkpoint that every lane has to commit; see [`crate::engine::flow::dispatcher::Dispatcher::mark`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// Partitions to remove from the checkpoint.
@@ -54,7 +54,7 @@ pub struct EndedPartitions {
 impl EndedPartitions {
     /// Reads the checkpoints of lanes that were just claimed. If any lane was forgetting a partition, removes that
     /// partition from all of these checkpoints.
-    pub fn found(lanes: &mut [Checkpoint]) -> Self {
+    pub fn recover(lanes: &mut [Checkpoint]) -> Self {
         let begun: BTreeSet<PartitionId> =
             lanes.iter().flat_map(Checkpoint::iter).filter_map(|(name, _)| marked(name)).collect();
         if !begun.is_empty() {
@@ -65,21 +65,21 @@ impl EndedPartitions {
         Self { begun: begun.into_iter().collect(), ..Self::default() }
     }
 
-    /// Returns the step that makes the lanes equal again after a crash, if one is needed. Only the first call returns
-    /// it. Make it durable in all lanes before you do anything else.
-    pub fn again(&mut self) -> Option<Step> {
+    /// If a crash has interrupted the forgetting, returns the step that makes the lanes equal again. Only the first
+    /// call returns it. Make it durable in all lanes before you do anything else.
+    pub fn recovery_step(&mut self) -> Option<Step> {
         Step::first(std::mem::take(&mut self.begun))
     }
 
     /// Notes which partitions are closed in all lanes. Call it when you request the source's head. `frontier` is the
     /// checkpoint that all lanes have passed.
-    pub fn ask(&mut self, frontier: &Checkpoint) {
+    pub fn on_head_request(&mut self, frontier: &Checkpoint) {
         let ended = |(name, at): &(&PartitionId, &Position)| **at == Position::End && !name.is_engine();
         self.asked = frontier.iter().filter(ended).map(|(name, _)| name.clone()).collect();
     }
 
-    /// Takes the source's answer, `head`. Notes which partitions from [`Self::ask`] are missing in it.
-    pub fn heard(&mut self, head: &Checkpoint) {
+    /// Notes which of the partitions from [`Self::on_head_request`] are missing in the source's answer, `head`.
+    pub fn on_head(&mut self, head: &Checkpoint) {
         self.gone = std::mem::take(&mut self.asked);
         self.gone.retain(|partition| !head.is_empty() && !head.names(partition));
     }
@@ -127,17 +127,17 @@ mod tests {
         let mut frontier = of(&[("!snapshot/1", Position::End), ("a", Position::End), ("b", at())]);
         let head = of(&[("b", at())]);
         let mut over = EndedPartitions::default();
-        over.ask(&of(&[("a", at()), ("b", at())]));
-        over.heard(&head);
+        over.on_head_request(&of(&[("a", at()), ("b", at())]));
+        over.on_head(&head);
         assert_eq!(over.next(&frontier, &frontier, &head), None, "`a` ended after the head was requested");
-        over.ask(&frontier);
-        over.heard(&of(&[("a", Position::End), ("b", at())]));
+        over.on_head_request(&frontier);
+        over.on_head(&of(&[("a", Position::End), ("b", at())]));
         assert_eq!(over.next(&frontier, &frontier, &head), None, "the source still lists `a`");
-        over.ask(&frontier);
-        over.heard(&Checkpoint::default());
+        over.on_head_request(&frontier);
+        over.on_head(&Checkpoint::default());
         assert_eq!(over.next(&frontier, &frontier, &Checkpoint::default()), None, "an unknown head proves nothing");
-        over.ask(&frontier);
-        over.heard(&head);
+        over.on_head_request(&frontier);
+        over.on_head(&head);
         let first = over.next(&frontier, &frontier, &head).unwrap();
         assert_eq!(
             (first.forget.clone(), first.upto.clone()),
@@ -161,8 +161,8 @@ mod tests {
         let frontier = of(&[("a", Position::End), ("b", at())]);
         let head = of(&[("b", at()), ("c", Position::Start)]);
         let mut over = EndedPartitions::default();
-        over.ask(&frontier);
-        over.heard(&head);
+        over.on_head_request(&frontier);
+        over.on_head(&head);
         assert_eq!(over.next(&frontier, &frontier, &head), None);
         let knows = of(&[("a", Position::End), ("b", at()), ("c", at())]);
         assert!(over.next(&knows, &knows, &head).is_some());
@@ -174,8 +174,8 @@ mod tests {
         frontier.advance(&PartitionId::new("open"), &at());
         let head = of(&[("open", at())]);
         let mut over = EndedPartitions::default();
-        over.ask(&frontier);
-        over.heard(&head);
+        over.on_head_request(&frontier);
+        over.on_head(&head);
         let mut steps = 0;
         while let Some(step) = over.next(&frontier.clone(), &frontier, &head) {
             assert!(step.forget.len() <= AT_ONCE);
@@ -198,18 +198,18 @@ mod tests {
             let mut dice = kills;
             for attempt in 0..5 {
                 let mut view = lanes.clone();
-                let mut over = EndedPartitions::found(&mut view);
+                let mut over = EndedPartitions::recover(&mut view);
                 let met = Checkpoint::meet(&view);
                 let told = !met.names(&ended) || *met.get(&ended) == Position::End;
                 assert!(told, "kills {kills}, attempt {attempt}: {lanes:?}");
                 assert_eq!(*met.get(&unheard), Position::Start, "kills {kills}");
                 assert!(met.names(&unheard));
                 let mut frontier = met;
-                let mut step = over.again();
+                let mut step = over.recovery_step();
                 for _ in 0..3 {
                     let Some(now) = step.take() else {
-                        over.ask(&frontier);
-                        over.heard(&head);
+                        over.on_head_request(&frontier);
+                        over.on_head(&head);
                         step = over.next(&frontier.clone(), &frontier, &head);
                         continue;
                     };

@@ -25,10 +25,10 @@ use crate::source::{AskPromotion, Fut};
 use crate::store::{Range, Store};
 
 /// How often to check the destination. Each check of a DynamoDB table costs one or two read units.
-const EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// LIMIT: how long the source may take to return its heartbeats, or the mark of its promotion.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// LIMIT: bytes of a page. A heartbeat has about 500 bytes, and a cluster has a few auth servers.
 const PAGE_BYTES: usize = 4 << 10;
@@ -63,7 +63,7 @@ struct Seen {
     source: Heartbeats,
     /// The heartbeats that the destination had when it was last read.
     before: Option<Heartbeats>,
-    /// Whether some of `source` may be missing in the lanes' checkpoints.
+    /// Whether the lanes' checkpoints may lack some heartbeats in `source`.
     unwritten: bool,
 }
 
@@ -76,7 +76,7 @@ impl Seen {
     }
 }
 
-/// Functions that read from each side when `promote` made it the live store.
+/// Functions that read the mark of `promote` from each side.
 pub struct AskPromotions {
     /// Reads the mark of the destination.
     pub sink: AskPromotion,
@@ -91,7 +91,7 @@ pub struct Guard {
     promotions: AskPromotions,
     /// The prefix of the heartbeats; `None` if the layout has none.
     prefix: Option<&'static [u8]>,
-    /// The keys that the stream brings, if it does not bring all.
+    /// The keys that the stream copies; `None` if it copies all keys.
     slice: Option<Slice>,
     source: Option<Arc<dyn Store>>,
     sink: Arc<dyn Store>,
@@ -101,7 +101,7 @@ pub struct Guard {
 
 impl Guard {
     /// Creates a guard. It reads both stores without the stream's filter, which may leave out heartbeats. `source` is
-    /// `None` if the stream brings a past state from a journal.
+    /// `None` if the stream copies a past state from a journal.
     pub fn new(
         stream: StreamId,
         converter: Arc<dyn Converter>,
@@ -114,12 +114,12 @@ impl Guard {
         Self { stream, converter, promotions, prefix, slice: None, source, sink, clock, seen: Mutex::default() }
     }
 
-    /// Makes the guard heed only promotions, not auth servers that run on the destination.
+    /// Makes the guard check only for promotions, not for auth servers that run on the destination.
     pub fn without_heartbeats(self) -> Self {
         Self { prefix: None, ..self }
     }
 
-    /// Tells the guard that the stream brings only the heartbeats in `slice`, and its siblings bring the others.
+    /// Tells the guard that this stream copies only the heartbeats in `slice`. Other streams copy the rest.
     pub fn within(self, slice: Option<Slice>) -> Self {
         Self { slice, ..self }
     }
@@ -131,10 +131,10 @@ impl Guard {
     /// does not answer.
     pub async fn admit(&self, record: Option<&StreamRecord>) -> Result<()> {
         self.recall(record);
-        self.look(&OnceLock::new()).await
+        self.check(&OnceLock::new()).await
     }
 
-    /// Learns the heartbeats that the stream has marked in its record.
+    /// Loads the source's heartbeats that earlier sessions have saved in the stream's record.
     pub fn recall(&self, record: Option<&StreamRecord>) {
         let mut seen = self.seen();
         for (partition, position) in
@@ -159,7 +159,7 @@ impl Guard {
         if let Some(source) = &self.promotions.source {
             let here = tokio::select! {
                 here = source() => here,
-                () = self.clock.sleep(PATIENCE) => Ok(None),
+                () = self.clock.sleep(SOURCE_TIMEOUT) => Ok(None),
             };
             if here.is_ok_and(|here| here.is_some_and(|here| here.is_live() && here.at > there.at)) {
                 return Ok(None);
@@ -181,8 +181,8 @@ impl Guard {
         Ok(alive.map(|beat| format!("{}, alive at {}", name(beat), time(now.min(beat.until - VALID)))).collect())
     }
 
-    /// Returns the time of the newest heartbeat that an auth server of the source wrote and the destination has.
-    /// Returns `None` if the destination has no heartbeat. The copy of the source is at least that new.
+    /// Returns the time of the newest auth server heartbeat in the destination, or `None` if there is none. The copy is
+    /// at least that recent.
     ///
     /// # Errors
     /// When the destination does not answer.
@@ -208,7 +208,7 @@ impl Guard {
         ))
     }
 
-    /// Learns the heartbeats among changes of the source.
+    /// Records the heartbeats in a batch from the source.
     pub fn note(&self, batch: &Batch) {
         let Some(prefix) = self.prefix else { return };
         for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(prefix)) {
@@ -245,7 +245,7 @@ impl Guard {
 
     /// Fails if a cluster runs on the destination, or may run there. Reads the source only if the destination has a
     /// heartbeat that may not be a copy.
-    async fn look(&self, range: &OnceLock<Range>) -> Result<()> {
+    async fn check(&self, range: &OnceLock<Range>) -> Result<()> {
         self.refuse_promoted().await?;
         let there = self.read(self.sink.as_ref(), range, true).await?;
         let now = self.clock.wall();
@@ -256,34 +256,36 @@ impl Guard {
         if suspect().is_some() {
             let asked = self.ask_source().await;
             if let Some(beat) = suspect() {
-                let is_certain = asked.is_ok() || (self.has_looked() && self.brings(&beat));
-                return Err(if is_certain { self.refusal(&beat, now) } else { self.doubt(&beat) });
+                let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&beat));
+                return Err(if is_certain { self.refusal(&beat, now) } else { self.uncertain_error(&beat) });
             }
         }
         self.seen().before = Some(there.into_iter().map(|beat| (beat.server, beat.until)).collect());
         Ok(())
     }
 
-    /// Returns whether this stream has checked the destination before. From then on, the guard knows every copied
-    /// heartbeat.
-    fn has_looked(&self) -> bool {
+    /// Returns whether this stream has checked the destination before. If so, the guard knows every heartbeat that the
+    /// stream has copied.
+    fn has_checked(&self) -> bool {
         let seen = self.seen();
         seen.before.is_some() || !seen.source.is_empty()
     }
 
     /// Returns whether this stream copies the heartbeats of the server that has written `beat`.
-    fn brings(&self, beat: &Heartbeat) -> bool {
+    fn copies(&self, beat: &Heartbeat) -> bool {
         self.slice
             .is_none_or(|slice| slice.holds("", &[self.prefix.unwrap_or_default(), beat.server.as_bytes()].concat()))
     }
 
-    /// Learns the source's current heartbeats.
+    /// Reads and records the source's current heartbeats.
     async fn ask_source(&self) -> Result<()> {
         let Some(source) = &self.source else { return Ok(()) };
         let range = OnceLock::new();
         let beats = tokio::select! {
             beats = self.read(source.as_ref(), &range, false) => beats?,
-            () = self.clock.sleep(PATIENCE) => return Err(Error::transient("read heartbeats: the source is silent")),
+            () = self.clock.sleep(SOURCE_TIMEOUT) => {
+                return Err(Error::transient("read heartbeats: the source does not answer"));
+            }
         };
         let mut seen = self.seen();
         beats.iter().for_each(|beat| seen.learn(&beat.server, beat.until));
@@ -303,7 +305,7 @@ impl Guard {
         };
         let mut beats = Vec::new();
         // In a key-value layout, a position in a range is a key.
-        let mut pages = Pages::behind(store, range, PAGE_BYTES, Position::at(prefix));
+        let mut pages = Pages::starting_after(store, range, PAGE_BYTES, Position::at(prefix));
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
                 if !row.key.starts_with(prefix) {
@@ -328,7 +330,7 @@ impl Guard {
         )
     }
 
-    fn doubt(&self, beat: &Heartbeat) -> Error {
+    fn uncertain_error(&self, beat: &Heartbeat) -> Error {
         let (stream, server, until) = (&self.stream, name(beat), time(beat.until));
         Error::transient(format!(
             "write to the destination of {stream}: auth server {server} may be running there, and driftless cannot \
@@ -362,33 +364,33 @@ pub(crate) struct Watch {
     clock: Arc<dyn Clock>,
     range: Arc<OnceLock<Range>>,
     due: Duration,
-    look: Option<Fut<'static, ()>>,
+    check: Option<Fut<'static, ()>>,
 }
 
 impl Watch {
     /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
     /// destination.
     pub(crate) fn new(guard: Option<Arc<Guard>>, clock: Arc<dyn Clock>) -> Self {
-        let due = clock.now() + EVERY;
-        Self { guard, clock, range: Arc::default(), due, look: None }
+        let due = clock.now() + CHECK_INTERVAL;
+        Self { guard, clock, range: Arc::default(), due, check: None }
     }
 
     /// Returns an error once a cluster runs on the destination. Cancel-safe.
     pub(crate) async fn alarm(&mut self) -> Error {
         let Some(guard) = &self.guard else { return std::future::pending().await };
         loop {
-            let look = match &mut self.look {
-                Some(look) => look,
+            let check = match &mut self.check {
+                Some(check) => check,
                 None => {
                     self.clock.sleep(self.due.saturating_sub(self.clock.now())).await;
                     let (guard, range) = (Arc::clone(guard), Arc::clone(&self.range));
-                    self.look.insert(Box::pin(async move { guard.look(&range).await }))
+                    self.check.insert(Box::pin(async move { guard.check(&range).await }))
                 }
             };
-            let looked = look.await;
-            self.look = None;
-            self.due = self.clock.now() + EVERY;
-            match looked {
+            let checked = check.await;
+            self.check = None;
+            self.due = self.clock.now() + CHECK_INTERVAL;
+            match checked {
                 Err(error) if error.fault() == Fault::Live => return error,
                 // No alarm: a destination that does not answer accepts no writes either. Forget the range, because the
                 // table may be a new one when the destination answers again.

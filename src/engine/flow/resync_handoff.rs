@@ -10,16 +10,16 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use crate::engine::flow::dispatcher::Dispatcher;
-use crate::engine::flow::window::{Fate, Window};
+use crate::engine::flow::window::{RowState, Window};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Position};
 use crate::telemetry::waits::waiting;
 
 /// A request of the comparer.
-enum Order {
+enum Request {
     /// Open this window, which records from now on which keys the tail changes.
     Open(Window, oneshot::Sender<()>),
-    /// Write these rows once the tail was passed to the lanes up to `until`. The answer has the indices of rows to read
+    /// Write these rows once the lanes have received the tail up to `until`. The answer has the indices of rows to read
     /// again.
     Write { until: Checkpoint, rows: Batch, answer: oneshot::Sender<Vec<u32>> },
     /// Commit these positions after all rows that were written before. The answer comes when they are durable in every
@@ -32,21 +32,21 @@ enum Order {
 /// Holds the comparer's request. There is at most one at a time.
 #[derive(Default)]
 pub(crate) struct Handoff {
-    order: Mutex<Option<Order>>,
+    request: Mutex<Option<Request>>,
     placed: Notify,
 }
 
 impl Handoff {
     pub(crate) async fn open(&self, window: Window) -> Result<()> {
         let (sender, answer) = oneshot::channel();
-        self.place(Order::Open(window, sender));
+        self.place(Request::Open(window, sender));
         answer.await.map_err(|_| Error::stopped())
     }
 
-    /// Writes rows once the tail was passed to the lanes up to `until`. Returns the indices of rows to read again.
+    /// Writes rows once the lanes have received the tail up to `until`. Returns the indices of rows to read again.
     pub(crate) async fn write(&self, until: Checkpoint, rows: Batch) -> Result<Vec<u32>> {
         let (sender, answer) = oneshot::channel();
-        self.place(Order::Write { until, rows, answer: sender });
+        self.place(Request::Write { until, rows, answer: sender });
         waiting("the changes that were made during the comparison", answer).await.map_err(|_| Error::stopped())
     }
 
@@ -54,7 +54,7 @@ impl Handoff {
     /// durable.
     pub(crate) async fn mark(&self, forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>) -> Result<()> {
         let (sender, answer) = oneshot::channel();
-        self.place(Order::Mark { forget, upto, answer: sender });
+        self.place(Request::Mark { forget, upto, answer: sender });
         waiting("the destination to write the result of the comparison", answer).await.map_err(|_| Error::stopped())
     }
 
@@ -68,58 +68,58 @@ impl Handoff {
         let mut slot = self.lock();
         let due = match slot.as_ref() {
             None => false,
-            Some(Order::Write { until, .. }) => {
+            Some(Request::Write { until, .. }) => {
                 let reached = cfg!(mutate = "repair_without_window") || dispatcher.routed().covers(&until.tail());
                 reached && !dispatcher.is_open()
             }
-            Some(Order::Marked { seq, .. }) => dispatcher.frontier().has_passed(*seq),
-            Some(Order::Open(..)) => true,
-            Some(Order::Mark { .. }) => !dispatcher.is_open(),
+            Some(Request::Marked { seq, .. }) => dispatcher.frontier().has_passed(*seq),
+            Some(Request::Open(..)) => true,
+            Some(Request::Mark { .. }) => !dispatcher.is_open(),
         };
-        let Some(order) = slot.take_if(|_| due) else { return Ok(()) };
+        let Some(request) = slot.take_if(|_| due) else { return Ok(()) };
         drop(slot);
         // If an answer cannot be sent, ignore that: the comparer has ended.
-        match order {
-            Order::Open(window, answer) => {
+        match request {
+            Request::Open(window, answer) => {
                 dispatcher.window = Some(window);
                 answer.send(()).unwrap_or_default();
             }
-            Order::Write { rows, answer, .. } => {
-                let again = let_in(dispatcher, rows)?;
+            Request::Write { rows, answer, .. } => {
+                let again = close_window(dispatcher, rows)?;
                 drop(answer.send(again));
             }
-            Order::Mark { forget, upto, answer } => {
+            Request::Mark { forget, upto, answer } => {
                 let seq = dispatcher.mark(&forget, &upto)?;
-                *self.lock() = Some(Order::Marked { seq, answer });
+                *self.lock() = Some(Request::Marked { seq, answer });
             }
-            Order::Marked { answer, .. } => answer.send(()).unwrap_or_default(),
+            Request::Marked { answer, .. } => answer.send(()).unwrap_or_default(),
         }
         Ok(())
     }
 
-    fn place(&self, order: Order) {
-        let before = self.lock().replace(order);
+    fn place(&self, request: Request) {
+        let before = self.lock().replace(request);
         assert!(before.is_none(), "the comparer must wait for the answer to its last request");
         self.placed.notify_one();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Order>> {
-        self.order.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<Request>> {
+        self.request.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
-fn let_in(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>> {
+fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>> {
     let window = dispatcher.window.take().unwrap_or_default();
     let (mut keep, mut again, mut patched) = (Vec::new(), Vec::new(), HashSet::new());
     for (index, row) in rows.rows().enumerate() {
-        match window.fate(&row.table.name, row.key) {
-            Fate::Clean => keep.push(index as u32),
-            Fate::Patched if row.op == Op::Put => {
+        match window.row_state(&row.table.name, row.key) {
+            RowState::Clean => keep.push(index as u32),
+            RowState::Patched if row.op == Op::Put => {
                 keep.push(index as u32);
                 patched.insert(row.key.to_vec());
             }
-            Fate::Settled => {}
-            Fate::Patched | Fate::Again => again.push(index as u32),
+            RowState::Superseded => {}
+            RowState::Patched | RowState::Again => again.push(index as u32),
         }
     }
     for patch in window.patches.rows().filter(|patch| patched.contains(patch.key)) {

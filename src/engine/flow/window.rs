@@ -22,21 +22,21 @@ use foldhash::fast::FixedState;
 
 use crate::model::{Batch, Op};
 
-/// LIMIT: touched keys that one window remembers: 8 bytes each, so at most 16 MiB for all sets. A window with more is
-/// spoiled, and its rows are read again. Only a source that changes half a million keys between two heads causes this.
+/// LIMIT: changed keys that one window remembers: 8 bytes each, so at most 16 MiB for all sets. With more, the window
+/// overflows, and its rows are read again. That takes half a million changed keys between two heads.
 const TOUCHED_MAX: usize = 1 << 19;
 
-/// LIMIT: bytes of patches that one window keeps. A window with more is spoiled. That is rare, because patches lack
+/// LIMIT: bytes of patches that one window keeps. With more, the window overflows. That is rare, because patches omit
 /// large columns that did not change.
 const PATCHES_MAX: usize = 4 << 20;
 
 /// What the tail did to a key while the key's row was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum RowState {
     /// Nothing. The row is still the key's value when the window closes.
     Clean,
     /// The tail has set or removed the key, so the row is out of date.
-    Settled,
+    Superseded,
     /// The tail has patched the key. Apply the window's patches to the row to get the key's value.
     Patched,
     /// The row must be read again.
@@ -53,10 +53,10 @@ pub struct Window {
     moved: HashSet<u64, FixedState>,
     /// Keys whose patches are kept.
     watched: HashSet<u64, FixedState>,
-    /// The patches of these keys, in the order of the tail.
+    /// The patches of the keys in `watched`, in the order of the tail.
     pub(crate) patches: Batch,
     cleared: Vec<String>,
-    spoiled: bool,
+    overflowed: bool,
 }
 
 const HASHER: FixedState = FixedState::with_seed(0x7769_6e64_6f77);
@@ -70,7 +70,7 @@ impl Default for Window {
             watched: HashSet::default(),
             patches: Batch::unpooled(),
             cleared: Vec::new(),
-            spoiled: false,
+            overflowed: false,
         }
     }
 }
@@ -87,7 +87,7 @@ impl Window {
     pub fn note(&mut self, batch: &Batch) {
         let touched = self.whole.len() + self.partly.len() + self.moved.len();
         if touched + batch.len() > TOUCHED_MAX || self.patches.bytes() > PATCHES_MAX {
-            self.spoiled = true;
+            self.overflowed = true;
             return;
         }
         for row in batch.rows() {
@@ -108,20 +108,20 @@ impl Window {
     }
 
     /// Returns what the tail did to a key since the window opened.
-    pub fn fate(&self, table: &str, key: &[u8]) -> Fate {
+    pub fn row_state(&self, table: &str, key: &[u8]) -> RowState {
         if cfg!(mutate = "repair_without_window") {
-            return Fate::Clean;
+            return RowState::Clean;
         }
         let hash = HASHER.hash_one((table, key));
-        if self.spoiled || self.moved.contains(&hash) {
-            Fate::Again
+        if self.overflowed || self.moved.contains(&hash) {
+            RowState::Again
         } else if self.whole.contains(&hash) || self.cleared.iter().any(|cleared| cleared == table) {
             // The tail has brought the whole row, so earlier and later patches do not matter.
-            Fate::Settled
+            RowState::Superseded
         } else if self.partly.contains(&hash) {
-            if self.watched.contains(&hash) { Fate::Patched } else { Fate::Again }
+            if self.watched.contains(&hash) { RowState::Patched } else { RowState::Again }
         } else {
-            Fate::Clean
+            RowState::Clean
         }
     }
 }
@@ -142,11 +142,11 @@ mod tests {
         batch.push(Op::Patch, false, table, b"patched", b"", 0);
         let mut window = Window::default();
         window.note(&batch);
-        assert_eq!(window.fate("", b"put"), Fate::Settled);
-        assert_eq!(window.fate("", b"deleted"), Fate::Settled);
-        assert_eq!(window.fate("", b"patched"), Fate::Again);
-        assert_eq!(window.fate("", b"other"), Fate::Clean);
-        assert_eq!(window.fate("t", b"put"), Fate::Clean);
+        assert_eq!(window.row_state("", b"put"), RowState::Superseded);
+        assert_eq!(window.row_state("", b"deleted"), RowState::Superseded);
+        assert_eq!(window.row_state("", b"patched"), RowState::Again);
+        assert_eq!(window.row_state("", b"other"), RowState::Clean);
+        assert_eq!(window.row_state("t", b"put"), RowState::Clean);
     }
 
     #[test]
@@ -162,8 +162,9 @@ mod tests {
         let keys: [&[u8]; 3] = [b"hot", b"new", b"moved"];
         let mut window = Window::watching("", keys.into_iter());
         window.note(&batch);
-        assert_eq!((window.fate("", b"hot"), window.fate("", b"any")), (Fate::Patched, Fate::Again));
-        assert_eq!((window.fate("", b"new"), window.fate("", b"moved")), (Fate::Settled, Fate::Again));
+        assert_eq!((window.row_state("", b"hot"), window.row_state("", b"any")), (RowState::Patched, RowState::Again));
+        assert_eq!(window.row_state("", b"new"), RowState::Superseded);
+        assert_eq!(window.row_state("", b"moved"), RowState::Again);
         let kept: Vec<_> = window.patches.rows().filter(|row| row.key == b"hot").map(|row| row.body.to_vec()).collect();
         assert_eq!(kept, [b"1", b"3"]);
     }

@@ -27,8 +27,8 @@ pub(crate) struct Coalescer {
     /// For each change, whether a later clear has made it void.
     dead: Vec<bool>,
     any_dead: bool,
-    /// Index of the last change, if it removes a key that no earlier change of the commit has. The next change may be a
-    /// patch that moves the removed row to another key: the sink still has the row until the commit.
+    /// Index of the last change, if it is a delete and the commit's first change of its key. The next change may be a
+    /// patch that moves the deleted row to another key: the sink still has the row until the commit.
     removed: Option<usize>,
     bytes: usize,
     /// Bytes to count for a patch whose row may have to be read, in addition to the patch's own bytes.
@@ -59,8 +59,8 @@ impl Coalescer {
         self.changes.hold(batch)
     }
 
-    /// Adds the change at index `at` of a held batch. Returns false if it does not take the change, because the earlier
-    /// ones must be in the sink first.
+    /// Adds the change at index `at` of a held batch. Returns false, and adds nothing, if the sink must apply the
+    /// earlier changes first.
     pub(crate) fn add(&mut self, batch: &Batch, held: u32, at: usize, converter: &dyn Converter) -> Result<bool> {
         let row = batch.row(at);
         let table = self.table(row.table);

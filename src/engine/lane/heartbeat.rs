@@ -20,9 +20,9 @@ use crate::model::StreamId;
 use crate::sink::Sink;
 use crate::source::Fut;
 
-/// LIMIT: time between two heartbeats. It is half a second more than an idle lane takes from commit to commit, so
-/// ordinary work needs no heartbeats. A claim counts as abandoned after four missed heartbeats. A heartbeat without an
-/// answer in this time is dropped, and the next one starts.
+/// LIMIT: time between two heartbeats. An idle lane commits every two seconds, so ordinary work needs no heartbeats. A
+/// claim counts as abandoned after four missed heartbeats. If a heartbeat gets no answer in this time, the lane drops
+/// it and sends the next one.
 pub const INTERVAL: Duration = Duration::from_millis(2_500);
 
 /// Sends the heartbeats of one lane under one epoch.

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 #[derive(Debug)]
 pub struct Feeder {
     sender: Sender<Work>,
-    bell: Arc<Notify>,
+    wakeup: Arc<Notify>,
 }
 
 /// The lane's end of the queue.
@@ -23,14 +23,14 @@ pub struct Feeder {
 pub struct Inbox {
     pub(crate) receiver: Receiver<Work>,
     /// Notified when work may have arrived.
-    pub(crate) bell: Arc<Notify>,
+    pub(crate) wakeup: Arc<Notify>,
 }
 
 /// Creates a queue into a lane, with room for `capacity` pieces of work.
 pub fn inbox(capacity: usize) -> (Feeder, Inbox) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
-    let bell = Arc::new(Notify::new());
-    (Feeder { sender, bell: Arc::clone(&bell) }, Inbox { receiver, bell })
+    let wakeup = Arc::new(Notify::new());
+    (Feeder { sender, wakeup: Arc::clone(&wakeup) }, Inbox { receiver, wakeup })
 }
 
 impl Feeder {
@@ -38,11 +38,11 @@ impl Feeder {
     ///
     /// # Errors
     /// Stopped, if the lane has ended; the lane reports its own error. Bug, if the queue is full: it has room for every
-    /// batch of the pool and for the few marks beside them.
+    /// batch of the pool, plus some marks.
     pub fn give(&self, work: Work) -> Result<()> {
         match self.sender.try_send(work) {
             Ok(()) => {
-                self.bell.notify_one();
+                self.wakeup.notify_one();
                 Ok(())
             }
             Err(TrySendError::Disconnected(_)) => Err(Error::stopped()),

@@ -45,7 +45,7 @@ const REFRESH: Duration = Duration::from_secs(2);
 /// So each hot row is written at most twice a second. The wait matters little: the stream is already a second late.
 const GATHER: Duration = Duration::from_millis(500);
 
-/// Age of the newest collected change, in microseconds, from which the stream counts as behind. The age compares the
+/// The stream counts as behind if the newest collected change is older than this, in microseconds. The age compares the
 /// clocks of two machines. A wrong clock does no harm: it only delays changes to hot rows by [`GATHER`].
 const BEHIND: Micros = 1_000_000;
 
@@ -81,14 +81,14 @@ pub struct Lane {
     pub(super) coalescer: Coalescer,
     /// Positions for the next commit.
     pub(super) upto: Checkpoint,
-    /// Since when the positions in `upto` have been waiting, without changes to commit.
+    /// Since when the lane has held back the positions in `upto`, because it has no changes to commit.
     held: Option<Duration>,
     pub(super) flush: bool,
     /// Whether the sink has staged a part of an open source transaction. No commit can happen before the rest arrives.
     pub(super) staged: bool,
     /// Whether the collected changes end within a source transaction.
     pub(super) within: bool,
-    /// Why nothing more can join the next commit. `None` while it may still grow.
+    /// Why the next commit can take no more changes. `None` while it may still grow.
     cut: Option<Cut>,
     /// When the first and the last share of the next commit were taken.
     begun: Option<Duration>,
@@ -96,8 +96,8 @@ pub struct Lane {
     /// Number of changes taken for the next commit, and the newest commit time among them.
     pub(super) taken: usize,
     pub(super) newest: Micros,
-    /// Where the last share of a partition ended within a source transaction, to recognize the next share as its
-    /// continuation.
+    /// For each partition with an open source transaction: the position at which its last share ended. The next share
+    /// continues from there.
     pub(super) open: BTreeMap<PartitionId, Position>,
     pub(super) taken_seq: u64,
     in_flight: VecDeque<InFlight>,
@@ -147,12 +147,12 @@ impl Lane {
         self.queue.push_back(work);
     }
 
-    /// Sets whether patches may be completed to whole rows before they are sent, so that fewer fit into a commit.
+    /// Sets whether patches may grow into whole rows before they are sent. If so, a commit takes fewer patches.
     pub fn expect_rows(&mut self, whole: bool) {
         self.coalescer.patch_bytes = if whole { PATCH } else { 0 };
     }
 
-    /// Collects arrived work for the next commit. Call it while the sink is busy, too.
+    /// Moves queued work into the next commit. Call it while the sink is busy, too.
     pub fn collect(&mut self, now: Duration) -> Result<()> {
         if self.cut.is_some() || self.queue.is_empty() {
             return Ok(());
@@ -168,7 +168,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Returns whether the next commit, or piece of one, is complete: nothing more can join it.
+    /// Returns whether the next commit, or the next piece to stage, can take no more changes.
     pub fn is_ready(&self) -> bool {
         self.cut.is_some()
     }
@@ -186,7 +186,7 @@ impl Lane {
         match self.cut {
             Some(Cut::Stage) => self.stage(wall),
             Some(Cut::Commit) => self.commit(now, wall),
-            None if self.coalescer.len() > 0 => match self.patience(wall).filter(|until| now < *until) {
+            None if self.coalescer.len() > 0 => match self.wait_deadline(wall).filter(|until| now < *until) {
                 Some(until) => Ok(Action::Wait(until)),
                 None if self.within && self.limits.stage => self.stage(wall),
                 None => self.commit(now, wall),
@@ -197,7 +197,7 @@ impl Lane {
 
     /// Returns the time until which the lane may wait for more changes before it commits, or `None` if it must not
     /// wait.
-    fn patience(&self, wall: Micros) -> Option<Duration> {
+    fn wait_deadline(&self, wall: Micros) -> Option<Duration> {
         if self.within {
             // The rest of the transaction will arrive soon and may complete the commit.
             return Some(self.fed + PAUSE);
@@ -240,8 +240,8 @@ impl Lane {
         idle.then_some(self.taken_seq)
     }
 
-    /// Sends the next work as a commit of its own, if it is a mark and nothing is collected. In a joint commit, the
-    /// sink would first remove the partitions in `forget`, and then save the positions collected for them.
+    /// If the queue begins with a mark and nothing is collected, sends the mark as a commit of its own. In a joint
+    /// commit, the collected positions would bring back the partitions that the mark's `forget` removes.
     fn take_mark(&mut self, now: Duration) -> Option<Action> {
         if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Mark { .. })) {
             return None;
@@ -272,7 +272,7 @@ impl Lane {
                 Ok(Action::Wait(due))
             };
         }
-        // A commit that is due anyway takes the held positions along.
+        // If the periodic commit is due earlier, it includes the held positions.
         let due = (*self.held.get_or_insert(now) + HOLD).min(self.last_commit + REFRESH);
         if flush || due <= now { self.commit(now, wall) } else { Ok(Action::Wait(due)) }
     }

@@ -2,9 +2,9 @@
 //! lacks some parts of a row that did not change. Until the sink is consistent, the row may be missing in the sink, or
 //! be newer than the tail.
 //!
-//! A patch that changed its row's key finds its older image under the old key. Under that key the scan may have copied
-//! a later row, or none. The tail would never correct the values that the patch lacks. So the lane reads the row from
-//! the source. If the source has no such row, the lane removes the key. The tail brings all later changes of the row.
+//! A patch that changed its row's key needs the row under the old key. But there the scan may have copied a later row,
+//! or none, and the tail would never correct the values that the patch omits. So the lane reads the row from the
+//! source. If the source has no such row, the lane removes the key. The tail delivers all later changes of the row.
 //!
 //! A patch that keeps its key is filled from the sink's row. That is safe: if the key gets another row, the tail brings
 //! that row whole. If the sink has no row, the patch is completed from the source, too. The sink may lack the row for

@@ -41,8 +41,7 @@ impl ReadAhead {
         })
     }
 
-    /// Forgets all rows that were read until now. Call it before you request a head, because that head covers these
-    /// rows.
+    /// Forgets the rows that lanes have read so far. Call it before you request a head, because that head covers them.
     pub fn clear(&self) {
         self.state().any = false;
     }

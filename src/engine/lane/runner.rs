@@ -33,7 +33,7 @@ use crate::telemetry::waits::{of_stream, waiting};
 pub struct Signals {
     /// Notified when a lane has made progress.
     pub progress: Arc<Notify>,
-    /// Whether the sink is consistent, and whether rows that lanes read from the source prevent that.
+    /// Whether the sink is consistent, and whether lanes have read source rows that are newer than the tail.
     pub read_ahead: ReadAhead,
     /// Number of changes committed in this session.
     pub changes: Arc<AtomicU64>,
@@ -105,7 +105,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Moves arrived work into the lane. Returns false if no more can arrive.
+    /// Moves work from the inbox into the lane. Returns false if the inbox is closed.
     pub fn receive(&mut self) -> bool {
         receive(&mut self.lane, &self.inbox)
     }
@@ -136,7 +136,7 @@ impl Runner {
                 }
                 let changes = self.resolve_staged(changes).await?;
                 let stage = self.writer.stage(&changes);
-                let staged = meanwhile(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
+                let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
                 let staged = waiting("the destination to take a part of a large transaction", staged);
                 self.beat.during(staged).await??;
                 Ok(Turn::Worked)
@@ -197,10 +197,10 @@ impl Runner {
     async fn settle(&mut self, unsent: usize) -> Result<()> {
         let (mut attempt, mut refused) = (0, None);
         while let Some(answer) = self.answers.pop_front() {
-            let answer = meanwhile(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
+            let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.beat.during(answer);
-            let Some(answer) = unless_in_vain(answer, &self.signals, self.clock.as_ref(), refused).await else {
+            let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused).await else {
                 return Err(self.give_up());
             };
             let Err(error) = answer? else {
@@ -217,7 +217,7 @@ impl Runner {
                 return Err(error);
             }
             let pause = self.beat.during(self.clock.sleep(pause));
-            if unless_in_vain(pause, &self.signals, self.clock.as_ref(), refused).await.is_none() {
+            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused).await.is_none() {
                 return Err(self.give_up());
             }
             if self.signals.is_over() {
@@ -230,8 +230,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Returns the error that stops the lane although the sink has not taken all commits. The next process reads their
-    /// changes again.
+    /// Reports that the lane stops with commits unanswered, and returns `Stopped`. The next process reads their changes
+    /// again.
     fn give_up(&self) -> Error {
         self.report.gave_up();
         Error::stopped()
@@ -265,7 +265,7 @@ impl Runner {
         }
     }
 
-    /// Makes everything durable that has arrived, except a part of an open source transaction.
+    /// Commits all work that the lane has received, except the beginning of an open source transaction.
     pub async fn drain(&mut self) -> Result<()> {
         self.lane.push(Work::Flush);
         while self.turn().await? == Turn::Worked {
@@ -282,7 +282,7 @@ impl Runner {
     }
 }
 
-/// Moves arrived work into the lane. Returns false if no more can arrive.
+/// Moves work from the inbox into the lane. Returns false if the inbox is closed.
 fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
     loop {
         match inbox.receiver.try_recv() {
@@ -294,7 +294,7 @@ fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
 }
 
 /// Collects arriving work for the next commit until the sink answers.
-async fn meanwhile<T>(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, answer: Fut<'_, T>) -> Result<Result<T>> {
+async fn collect_while<T>(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, answer: Fut<'_, T>) -> Result<Result<T>> {
     let mut answer = answer;
     loop {
         receive(lane, inbox);
@@ -302,32 +302,32 @@ async fn meanwhile<T>(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, answer:
         tokio::select! {
             biased;
             answer = &mut answer => return Ok(answer),
-            () = inbox.bell.notified() => {}
+            () = inbox.wakeup.notified() => {}
         }
     }
 }
 
-/// Runs `work`, which waits for the sink. `refused` is the time at which the sink first refused a commit. Returns
-/// `None` if the process has to stop and that time is too long ago.
-async fn unless_in_vain<T>(
+/// Runs `work`, which waits for the sink. `refused` is when the sink first refused a commit. Returns `None` once the
+/// process has to stop and [`retry::STOP_GRACE`] has passed since `refused`.
+async fn unless_stop_times_out<T>(
     work: impl Future<Output = T>,
     signals: &Signals,
     clock: &dyn Clock,
     refused: Option<Duration>,
 ) -> Option<T> {
-    let in_vain = async {
+    let timeout = async {
         let Some(refused) = refused else { return std::future::pending().await };
         stopping(&signals.stop).await;
-        clock.sleep((refused + retry::LAST_TRIES).saturating_sub(clock.now())).await;
+        clock.sleep((refused + retry::STOP_GRACE).saturating_sub(clock.now())).await;
     };
     tokio::select! {
         biased;
         done = work => Some(done),
-        () = in_vain => None,
+        () = timeout => None,
     }
 }
 
-/// Runs a lane on the calling thread, until its feeder is gone, the lane fails, or the session is over.
+/// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
 pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
     let stream: Arc<str> = runner.report.stream.as_str().into();
     loop {

@@ -56,11 +56,11 @@ impl Lane {
         }
     }
 
-    /// Takes one group of a share after the other. Returns `None` if the share is taken and the commit may still grow.
+    /// Takes a share, one source transaction at a time. Returns `None` if all of it is taken and the commit may grow.
     fn take_share(&mut self, share: &Share) -> Result<Option<Cut>> {
         let batch = &share.batch;
         if self.cursor == 0 {
-            self.prove_no_hole(share)?;
+            self.check_contiguous(share)?;
         }
         for (index, mark) in batch.marks().iter().enumerate() {
             let end = share.index_of(mark.changes);
@@ -72,7 +72,7 @@ impl Lane {
             }
             // Ignore positions from before the open transaction: a source that continues from its journal may repeat
             // them.
-            if self.is_open_behind(&batch.partition, &mark.upto) {
+            if self.open_has_reached(&batch.partition, &mark.upto) {
                 continue;
             }
             self.within = false;
@@ -100,8 +100,8 @@ impl Lane {
         self.take_changes(share, end, Some(upto))
     }
 
-    /// Takes the changes of a share after the last mark. They are part of a source transaction that is still open. They
-    /// start a commit of their own, so that the commit holds as much of the transaction as the sink takes.
+    /// Takes the changes of a share after the last mark, which belong to an open source transaction. They start a new
+    /// commit, so that as much of the transaction as possible fits into it.
     fn take_open(&mut self, share: &Share) -> Result<Option<Cut>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
@@ -127,17 +127,17 @@ impl Lane {
         self.taken_seq = share.seq;
         if batch.is_open() {
             let reached = batch.position(batch.len() - 1);
-            if !self.is_open_behind(&batch.partition, &reached) {
+            if !self.open_has_reached(&batch.partition, &reached) {
                 self.open.insert(batch.partition.clone(), reached);
             }
-        } else if !self.open.is_empty() && !self.is_open_behind(&batch.partition, batch.upto()) {
+        } else if !self.open.is_empty() && !self.open_has_reached(&batch.partition, batch.upto()) {
             self.open.remove(&batch.partition);
         }
     }
 
-    /// Returns whether an open source transaction has reached `place` or a later position.
-    fn is_open_behind(&self, partition: &PartitionId, place: &Position) -> bool {
-        self.open.get(partition).is_some_and(|open| place <= open)
+    /// Returns whether an open source transaction has reached `position` or a later one.
+    fn open_has_reached(&self, partition: &PartitionId, position: &Position) -> bool {
+        self.open.get(partition).is_some_and(|open| position <= open)
     }
 
     /// Takes the changes of a share up to its index `end`. `upto` is the end of their source transaction, if known.
@@ -167,7 +167,7 @@ impl Lane {
         Ok(None)
     }
 
-    /// Ends the commit or piece before a change that needs the earlier ones to be in the sink first.
+    /// Ends the commit, or the staged piece, before a change that can be applied only after the earlier changes.
     fn split_before(&mut self, share: &Share) -> Result<Option<Cut>> {
         if self.coalescer.len() == 0 {
             return Err(Error::corrupt(format!(
@@ -183,7 +183,7 @@ impl Lane {
         Ok(Some(Cut::Commit))
     }
 
-    /// Records the position within a source transaction at which a piece of it ends.
+    /// Records the position of the last taken change, for a commit that ends within a source transaction.
     fn note_piece(&mut self, share: &Share) {
         let taken = self.cursor.checked_sub(1).map(|pick| share.change(pick));
         if let Some(taken) = taken.filter(|_| !cfg!(mutate = "piece_without_position")) {
@@ -219,7 +219,7 @@ impl Lane {
     }
 
     /// Checks that a share begins at or before the lane's position: a gap between the two would lose changes.
-    fn prove_no_hole(&self, share: &Share) -> Result<()> {
+    fn check_contiguous(&self, share: &Share) -> Result<()> {
         let batch = &share.batch;
         let reached = self.upto.get(&batch.partition).max(self.reached.get(&batch.partition));
         let follows = |open: &Position| batch.base() <= open;
@@ -237,8 +237,8 @@ impl Lane {
 
 /// Returns whether a lane at position `reached` already has the change at index `at` of `batch`.
 ///
-/// `reached` may be a position without changes that lies before the transaction's end, `upto`. Then the lane has none
-/// of the transaction's changes, even if their positions are lower than `reached`.
+/// `upto` is the end of the change's transaction. `reached` may be the position of an empty batch before that end. Then
+/// the lane has no change of the transaction yet, even if their positions are lower than `reached`.
 fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
     let between = || batch.steps == Steps::Ordinal && position.boundary() != reached.boundary();

@@ -1,9 +1,9 @@
 //! Copies a source once, without following its changes. Copies every row, then removes from the destination the rows
 //! that the source does not have.
 //!
-//! The source only has to be readable. If it can show its state at one moment, the copy has exactly that state. After
-//! an interruption, the next run finishes the copy and then compares it with the source, because the first part shows
-//! an earlier moment.
+//! The source only has to be readable. If it offers a frozen view, the copy has exactly the state of that view. After
+//! an interruption, the next run finishes the copy. Then it compares both sides, because the rows that were copied
+//! earlier may be outdated.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ pub struct Copied {
     pub removed: u64,
     /// Items that only the destination has and that were kept (`force` without `prune`).
     pub kept: u64,
-    /// Digest of the keys of all items that are now in the destination, and that do not expire.
+    /// Digest of the keys that the destination now has, without items that expire.
     keys: KeyDigest,
 }
 
@@ -67,10 +67,10 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let first = !held && !claimed.foreign && !differs;
     // Until the first copy is complete, `force` allows any source.
     if held || ((begun || differs) && !claimed.foreign) {
-        preflight::refuse_stranger(pipeline).await?;
+        preflight::refuse_empty_or_other_source(pipeline).await?;
     }
     if held && !begun {
-        refuse_changes(claimed, lanes, true).await?;
+        refuse_added_items(claimed, lanes, true).await?;
     }
     waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
     let (store, one_moment) = snapshot::view(pipeline).await?;
@@ -110,7 +110,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
 fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copied) -> Result<()> {
     copied.skipped_excluded += page.forgotten();
     copied.keys.add(page, converter, false)?;
-    for row in page.rows().filter(|row| !row.table.goes_along()) {
+    for row in page.rows().filter(|row| !row.table.is_pseudo()) {
         if converter.left_out(row)?.is_some() {
             copied.skipped_unstorable += 1;
         } else if converter.expired(row, false, now)? {
@@ -174,7 +174,7 @@ async fn compare(
                 () = handoff.placed() => Ok(None),
             }
         };
-        if let Event::Came(Some(tally)) = claimed.event(came).await? {
+        if let Event::Ready(Some(tally)) = claimed.event(came).await? {
             break tally;
         }
         if pipeline.is_stopping() {
@@ -188,13 +188,17 @@ async fn compare(
     Ok((tally, common))
 }
 
-/// Fails if this copy would remove items that others have added since the last `clone`. If `may_keep` is true, `force`
-/// keeps these items instead.
-pub(crate) async fn refuse_changes(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], may_keep: bool) -> Result<()> {
+/// Fails if this copy would remove items that another program has added since the last `clone`. If `may_keep` is true
+/// and `force` is set, the items are kept instead.
+pub(crate) async fn refuse_added_items(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    may_keep: bool,
+) -> Result<()> {
     let pipeline = claimed.pipeline;
     let (settings, extent) = (&pipeline.settings, &pipeline.settings.scope.extent);
-    let may_remove = settings.by_difference || settings.prune || pipeline.may_replace_copy();
-    if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::remembers_keys(lanes, extent) {
+    let may_remove = settings.starts_with_diff || settings.prune || pipeline.may_replace_copy();
+    if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::has_key_digest(lanes, extent) {
         return Ok(());
     }
     let keys = pipeline.unless_stopped(keys(pipeline)).await?;
@@ -208,7 +212,7 @@ pub(crate) async fn refuse_changes(claimed: &mut ClaimedLanes<'_>, lanes: &[Chec
         claimed.foreign = true;
     } else if tally.extra > 0 {
         return Err(Error::config(format!(
-            "make the copy of {} like its source: others have changed the copy since the last `clone`, and it has {} \
+            "update the copy of {}: others have changed the copy since the last `clone`, and it has {} \
              items that the source does not have; driftless changed nothing; remove these items with \
              `--replace-copy`, or keep them with `force: true`{}",
             settings.stream,

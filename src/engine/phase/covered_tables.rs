@@ -1,12 +1,12 @@
-//! Tracks which tables a copy covers, for sources whose stream brings only the tables on a list.
+//! Tracks which tables a copy covers, for sources that stream only a list of tables, such as a publication.
 //!
-//! An operator may add a table to such a stream, or create a table again under an old name. The stream then brings new
-//! changes, but never the rows from before. Or a table leaves the stream for a while, and its changes in that time are
+//! An operator may add a table to such a stream, or create a table again under an old name. The stream then delivers
+//! new changes, but never the existing rows. Or a table leaves the stream for a while, and its changes in that time are
 //! lost.
 //!
 //! So driftless writes a mark for every covered table into the checkpoint of every lane. It compares the marks with the
 //! source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream will
-//! not bring, this is a gap.
+//! not deliver, this is a gap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,23 +20,22 @@ use crate::store::{Stamp, Store};
 /// LIMIT: time between two checks of the source's tables. A difference counts only if two checks in a row find it.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// The name and the stamp of each table that the stream brings.
-type Brought = Vec<(String, Stamp)>;
+/// The name and the stamp of each table in the stream.
+type StreamedTables = Vec<(String, Stamp)>;
 
-/// Returns the tables that need a mark. The result is empty if the source cannot tell a table from another one of the
-/// same name.
-fn brought(store: &dyn Store, tables: &[Arc<Table>]) -> Brought {
+/// Returns the tables that need a mark. The result is empty if the source cannot distinguish two tables of one name.
+fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
     tables.iter().filter_map(|table| Some((table.name.clone(), store.stamp(table)?))).collect()
 }
 
 /// Returns the marks that a pin writes for the tables that it covers.
 pub(crate) fn marks(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
-    written(&brought(store, tables))
+    written(&streamed(store, tables))
 }
 
-fn written(brought: &Brought) -> Vec<(PartitionId, Position)> {
-    let first = (!brought.is_empty()).then(|| (StreamMark::Table("").id(), Position::End));
-    first.into_iter().chain(brought.iter().map(|(_, stamp)| mark(stamp))).collect()
+fn written(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
+    let first = (!streamed.is_empty()).then(|| (StreamMark::Table("").id(), Position::End));
+    first.into_iter().chain(streamed.iter().map(|(_, stamp)| mark(stamp))).collect()
 }
 
 fn mark(stamp: &Stamp) -> (PartitionId, Position) {
@@ -44,8 +43,8 @@ fn mark(stamp: &Stamp) -> (PartitionId, Position) {
     (StreamMark::Table(&stamp.id).id(), fingerprint)
 }
 
-/// Returns whether a copy and the stream's later changes together have all rows of a table. `mark` is what the copy has
-/// recorded about the table, and `stamp` describes the table now.
+/// Returns whether the stream has delivered every change of a table since the table was copied. `mark` is the recorded
+/// fingerprint, and `stamp` describes the table now.
 fn goes_on(mark: &Position, stamp: &Stamp) -> bool {
     match mark.boundary() {
         // An earlier release wrote no fingerprint.
@@ -55,12 +54,12 @@ fn goes_on(mark: &Position, stamp: &Stamp) -> bool {
     }
 }
 
-/// Proves that a resumed copy holds all tables that the stream brings, and that the sink has not lost any of them.
+/// Checks that a resumed copy covers all tables in the stream, and that the sink has not lost any of them.
 ///
 /// # Errors
 /// PositionLost, if the copy or the sink lacks rows.
 pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
-    let mut upto = unwritten(lanes, &brought(claimed.pipeline.source_store.as_ref(), tables))?;
+    let mut upto = unwritten(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
     let lost = claimed.pipeline.sink.lost(tables).await?;
     if !lost.is_empty() {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
@@ -82,7 +81,7 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
 
 /// Reads the source's tables after a pause. Never returns if `is_marked` is false, because there are no marks to
 /// compare them with.
-pub(crate) async fn later(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
+pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
     if !is_marked {
         std::future::pending::<()>().await;
     }
@@ -90,21 +89,25 @@ pub(crate) async fn later(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Ar
     pipeline.source_store.tables().await
 }
 
-/// Repeats the check of the source's tables in [`prove`] while the stream runs. `doubt` says whether the last call
-/// found a difference. Only a second difference in a row is an error. Some sources check their tables themselves. The
-/// delay lets them end the stream first, so that the journal records the gap, too.
+/// Repeats [`prove`]'s check of the source's tables while the stream runs. `failed_before` says whether the last check
+/// failed. Only a second failure in a row is an error. This delay lets a source that checks its own tables end the
+/// stream first, so that the journal records the gap, too.
 ///
 /// # Errors
-/// PositionLost, if the copy lacks changes that the stream does not bring.
-pub(crate) fn look(claimed: &mut ClaimedLanes<'_>, tables: Result<Vec<Arc<Table>>>, doubt: &mut bool) -> Result<()> {
+/// PositionLost, if the copy lacks changes that the stream will not deliver.
+pub(crate) fn recheck(
+    claimed: &mut ClaimedLanes<'_>,
+    tables: Result<Vec<Arc<Table>>>,
+    failed_before: &mut bool,
+) -> Result<()> {
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
-    let brought = brought(claimed.pipeline.source_store.as_ref(), &tables);
-    let upto = match unwritten(std::slice::from_ref(claimed.dispatcher.routed()), &brought) {
-        Err(_) if !std::mem::replace(doubt, true) => return Ok(()),
+    let streamed = streamed(claimed.pipeline.source_store.as_ref(), &tables);
+    let upto = match unwritten(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
+        Err(_) if !std::mem::replace(failed_before, true) => return Ok(()),
         upto => upto?,
     };
-    *doubt = false;
+    *failed_before = false;
     // Write no mark within a source transaction: it would commit the first half of that transaction.
     if !claimed.dispatcher.is_open() {
         remember(claimed, &upto)?;
@@ -119,18 +122,18 @@ fn remember(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) ->
     if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
 }
 
-/// Returns the marks to write: those that a lane lacks or has with another fingerprint. Returns all marks if an earlier
-/// release, which wrote none, made the copy. Fails if the copy lacks changes.
-fn unwritten(lanes: &[Checkpoint], brought: &Brought) -> Result<Vec<(PartitionId, Position)>> {
+/// Returns the marks that a lane lacks or has with another fingerprint. Returns all marks for a copy by an earlier
+/// release, which wrote no marks. Fails if the copy lacks changes.
+fn unwritten(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
-        return Ok(written(brought));
+        return Ok(written(streamed));
     }
-    let is_strange =
+    let lacks_changes =
         |stamp: &Stamp| lanes.iter().any(|lane| !goes_on(lane.get(&StreamMark::Table(&stamp.id).id()), stamp));
-    let strange = brought.iter().filter(|(_, stamp)| is_strange(stamp));
-    let names: Vec<&str> = strange.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
+    let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
+    let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
     if names.is_empty() {
-        let marks = brought.iter().map(|(_, stamp)| mark(stamp));
+        let marks = streamed.iter().map(|(_, stamp)| mark(stamp));
         return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
     }
     Err(Error::position_lost(format!(
@@ -150,7 +153,7 @@ mod tests {
         Stamp { id: id.into(), fingerprint: fingerprint.into(), goes_on: |before, now| now.starts_with(before) }
     }
 
-    fn tables(ids: &[&str]) -> Brought {
+    fn tables(ids: &[&str]) -> StreamedTables {
         ids.iter().map(|id| (format!("public.t{id}"), stamp(id, ""))).collect()
     }
 

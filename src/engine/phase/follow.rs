@@ -34,11 +34,11 @@ enum Settling {
 }
 
 /// The event that ended a wait.
-enum Came {
+enum Wakeup {
     Batch(Batch),
     Compared(Result<Tally>),
-    /// The comparer has placed a request, or the source has returned its head. Both are stored where the loop reads
-    /// them.
+    /// The comparer has made a request, or the source has returned its head. The loop finds the request in `handoff`,
+    /// and the head in `answer`.
     Noted,
     /// The sink has built the keys and indexes that it had left for later, or has failed to.
     Built(Result<()>),
@@ -48,7 +48,7 @@ enum Came {
 }
 
 /// The tasks that run beside the tail.
-struct Beside<'p> {
+struct SideTasks<'p> {
     handoff: &'p Handoff,
     /// The running walk of a resync or repair.
     comparer: Option<Fut<'p, Tally>>,
@@ -62,8 +62,8 @@ struct Beside<'p> {
     building: Option<Fut<'p, ()>>,
     /// The next check of the source's tables.
     tables: Fut<'p, Vec<Arc<Table>>>,
-    /// Whether the last check of the tables found a change that the stream does not bring.
-    doubt: bool,
+    /// Whether the last check found a table whose changes the stream may have missed.
+    tables_check_failed: bool,
     settling: Settling,
 }
 
@@ -85,61 +85,62 @@ pub(crate) async fn run(
     let asked = asked.filter(|asked| !asked.is_closed());
     let plan = if asked.is_some() { resync_first(claimed).await? } else { plan };
     let handoff = Handoff::default();
-    let mut beside = Beside::new(claimed, &handoff, &plan, asked);
+    let mut tasks = SideTasks::new(claimed, &handoff, &plan, asked);
     loop {
         turn(claimed, tail.as_mut(), &handoff).await?;
         // Keep closed partitions while the loop waits for the frontier to cover a head: the head may name them.
-        if beside.comparer.is_none() && matches!(beside.settling, Settling::Done) {
+        if tasks.comparer.is_none() && matches!(tasks.settling, Settling::Done) {
             forget_ended(claimed)?;
         }
-        beside.wants_head(claimed);
-        if settled(claimed, &mut beside.settling, made_progress)? {
-            beside.building = Some(claimed.pipeline.sink.settle(tables));
+        tasks.wants_head(claimed);
+        if settled(claimed, &mut tasks.settling, made_progress)? {
+            tasks.building = Some(claimed.pipeline.sink.settle(tables));
         }
-        show(claimed, &beside.settling);
-        if let Some(change) = other_lanes(claimed, &beside) {
-            return end(claimed, beside, change).await;
+        show(claimed, &tasks.settling);
+        if let Some(change) = lane_count_restart(claimed, &tasks) {
+            return end(claimed, tasks, change).await;
         }
-        let event = match beside.event(claimed, tail.as_mut(), repairs).await {
+        let event = match tasks.event(claimed, tail.as_mut(), repairs).await {
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
-            Err(error) if error.fault().may_pass() || error.fault() == Fault::Config => {
-                return end(claimed, beside, error).await;
+            Err(error) if error.fault().is_recoverable() || error.fault() == Fault::Config => {
+                return end(claimed, tasks, error).await;
             }
             event => event?,
         };
         match event {
-            Event::Came(came) => {
+            Event::Ready(wakeup) => {
                 if cfg!(mutate = "keepalive_to_slot")
-                    && let Came::Batch(batch) = &came
+                    && let Wakeup::Batch(batch) = &wakeup
                     && batch.is_empty()
                 {
                     let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
                     tail.release(&upto).await?;
                 }
-                beside.take(claimed, came)?;
+                tasks.take(claimed, wakeup)?;
             }
-            Event::Look => {}
+            Event::Poll => {}
             Event::Stop => break,
         }
     }
-    drop(beside);
+    drop(tasks);
     claimed.drain().await?;
     tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn end(claimed: &mut ClaimedLanes<'_>, beside: Beside<'_>, error: Error) -> Result<()> {
-    drop(beside);
+async fn end(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<()> {
+    drop(tasks);
     claimed.drain().await?;
     Err(error)
 }
 
-impl<'p> Beside<'p> {
+impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
     fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, asked: Option<RepairRequest>) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
-        let tables = Box::pin(covered_tables::later(claimed.pipeline, frontier.names(&StreamMark::Table("").id())));
+        let is_marked = frontier.names(&StreamMark::Table("").id());
+        let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
         let (comparer, settling) = if let Plan::Resync { generation } = *plan {
             let (state, reason) = State::of_resync(generation);
             claimed.state(state, reason);
@@ -149,24 +150,34 @@ impl<'p> Beside<'p> {
             show(claimed, &Settling::WantHead);
             (None, Settling::WantHead)
         };
-        Self { handoff, comparer, asked, target: None, answer: None, building: None, tables, doubt: false, settling }
+        Self {
+            handoff,
+            comparer,
+            asked,
+            target: None,
+            answer: None,
+            building: None,
+            tables,
+            tables_check_failed: false,
+            settling,
+        }
     }
 
-    /// Waits until the tail, a task beside it or an operator has something for the loop. Cancel-safe.
-    async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Came> {
+    /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
+    async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Wakeup> {
         let may_ask = self.asked.is_none() && !matches!(self.settling, Settling::Walking { .. });
         tokio::select! {
             biased;
-            tally = wait(&mut self.comparer) => Ok(Came::Compared(tally)),
-            () = self.handoff.placed() => Ok(Came::Noted),
+            tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
+            () = self.handoff.placed() => Ok(Wakeup::Noted),
             head = wait(&mut self.target) => {
                 (self.target, self.answer) = (None, Some(head));
-                Ok(Came::Noted)
+                Ok(Wakeup::Noted)
             }
-            built = wait(&mut self.building) => Ok(Came::Built(built)),
-            tables = &mut self.tables => Ok(Came::Tables(tables)),
-            batch = tail.next() => Ok(Came::Batch(batch?)),
-            request = repairs.recv(), if may_ask => Ok(Came::Repair(request)),
+            built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
+            tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
+            batch = tail.next() => Ok(Wakeup::Batch(batch?)),
+            request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
         }
     }
 
@@ -174,7 +185,7 @@ impl<'p> Beside<'p> {
     fn wants_head(&mut self, claimed: &ClaimedLanes<'p>) {
         if matches!(self.settling, Settling::WantHead) && self.target.is_none() {
             claimed.signals.read_ahead.clear();
-            self.target = Some(Box::pin(ask(claimed.pipeline)));
+            self.target = Some(Box::pin(request_head(claimed.pipeline)));
         }
     }
 
@@ -184,7 +195,7 @@ impl<'p> Beside<'p> {
         claimed: &mut ClaimedLanes<'_>,
         tail: &mut dyn Tail,
         repairs: &mut mpsc::Receiver<RepairRequest>,
-    ) -> Result<Event<Came>> {
+    ) -> Result<Event<Wakeup>> {
         let event = claimed.event(self.next(tail, repairs)).await?;
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
@@ -194,25 +205,24 @@ impl<'p> Beside<'p> {
         Ok(event)
     }
 
-    /// Handles an event.
-    fn take<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, came: Came) -> Result<()> {
-        match came {
-            Came::Batch(batch) => claimed.dispatcher.batch(batch)?,
-            Came::Noted => {}
-            Came::Tables(tables) => {
-                covered_tables::look(claimed, tables, &mut self.doubt)?;
-                self.tables = Box::pin(covered_tables::later(claimed.pipeline, true));
+    fn take<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
+        match wakeup {
+            Wakeup::Batch(batch) => claimed.dispatcher.batch(batch)?,
+            Wakeup::Noted => {}
+            Wakeup::Tables(tables) => {
+                covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;
+                self.tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, true));
             }
-            Came::Built(built) => {
+            Wakeup::Built(built) => {
                 self.building = None;
                 // If the sink cannot build its keys and indexes now, the next start tries again.
-                built.or_else(|error| if error.fault().passes() { Ok(()) } else { Err(error) })?;
+                built.or_else(|error| if error.fault().is_transient() { Ok(()) } else { Err(error) })?;
             }
-            Came::Compared(tally) => {
+            Wakeup::Compared(tally) => {
                 self.comparer = None;
                 let asked = self.asked.take();
                 if let Settling::Walking { generation } = self.settling {
-                    walked(claimed, generation, tally, asked)?;
+                    finish_resync(claimed, generation, tally, asked)?;
                     self.settling = Settling::WantHead;
                 } else if let Some(asked) = asked {
                     if let Ok(tally) = &tally {
@@ -222,22 +232,22 @@ impl<'p> Beside<'p> {
                     drop(asked.send(tally));
                 }
             }
-            Came::Repair(Some(request)) => {
+            Wakeup::Repair(Some(request)) => {
                 self.asked = Some(request);
                 self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair()));
             }
             // The channel is closed, so each read would return at once. Store a dummy request, because the loop does
             // not read the channel while `asked` holds one.
-            Came::Repair(None) => self.asked = Some(oneshot::channel().0),
+            Wakeup::Repair(None) => self.asked = Some(oneshot::channel().0),
         }
         Ok(())
     }
 }
 
 /// Requests the source's head. If the source does not answer, pauses before returning the error.
-async fn ask(pipeline: &Pipeline) -> Result<Checkpoint> {
+async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
     let head = pipeline.source.head().await;
-    if head.as_ref().is_err_and(|error| error.fault().may_pass()) {
+    if head.as_ref().is_err_and(|error| error.fault().is_recoverable()) {
         pipeline.clock.sleep(TICK).await;
     }
     head
@@ -264,7 +274,7 @@ async fn turn(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Han
 /// it counts the sink as consistent.
 async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let pipeline = claimed.pipeline;
-    preflight::refuse_stranger(pipeline).await?;
+    preflight::refuse_empty_or_other_source(pipeline).await?;
     let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
     let generation = last + 1;
     let (state, reason) = State::of_resync(generation);
@@ -282,12 +292,12 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     Ok(Plan::Resync { generation })
 }
 
-/// If the number of lanes differs from the configured one, returns an error that restarts the session. Returns `None`
-/// until the sink is consistent. Before the restart the session drains all lanes to one position, because only then may
-/// the next session claim another number.
-fn other_lanes(claimed: &ClaimedLanes<'_>, beside: &Beside<'_>) -> Option<Error> {
+/// Returns an error that restarts the session, if the configured number of lanes differs from the claimed number.
+/// Returns `None` until the sink is consistent. The caller must drain all lanes before the restart, because only then
+/// may the next session claim another number.
+fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Option<Error> {
     let (has, wanted) = (claimed.lanes.len(), usize::from(claimed.pipeline.settings.scope.lanes));
-    let is_done = matches!(beside.settling, Settling::Done) && beside.comparer.is_none();
+    let is_done = matches!(tasks.settling, Settling::Done) && tasks.comparer.is_none();
     let is_time = has != wanted && is_done && !claimed.dispatcher.is_open();
     is_time.then(|| Error::transient(format!("restarting with {wanted} lanes (was {has})")))
 }
@@ -309,9 +319,9 @@ fn compared(claimed: &ClaimedLanes<'_>, tally: &Tally) {
     claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
 }
 
-/// Ends the comparison of a resync. If it has failed, the next session continues it. An operator who has requested a
-/// repair gets the result now.
-fn walked(
+/// Reports the result of a resync's comparison, also to an operator who has requested a repair. If the comparison has
+/// failed, returns its error, and the next session continues it.
+fn finish_resync(
     claimed: &ClaimedLanes<'_>,
     generation: u64,
     tally: Result<Tally>,

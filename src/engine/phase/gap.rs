@@ -15,26 +15,26 @@ pub(crate) struct Gap {
     /// The source's message, or what the sink found.
     pub(crate) why: String,
     /// Whether the gap was already reported.
-    pub(crate) told: bool,
+    pub(crate) reported: bool,
 }
 
 impl Gap {
-    /// Returns a gap if the sink has reported that it lost the copy's data, but not the positions.
-    pub(crate) fn with_the_data(lanes: &[Checkpoint]) -> Option<Self> {
+    /// Returns a gap if the sink has reported that the copy's data is lost, although its checkpoints remain.
+    pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
         let why = "the destination does not hold all data that this stream wrote: tables were dropped, or another \
                    state was restored";
-        plan::is_replaced(lanes).then(|| Self { at: Checkpoint::default(), why: why.to_owned(), told: false })
+        plan::is_replaced(lanes).then(|| Self { at: Checkpoint::default(), why: why.to_owned(), reported: false })
     }
 }
 
 impl ClaimedLanes<'_> {
     /// Reports the gap `lost` once, and shows it in the status.
     pub(crate) fn gap(&self, lost: &Gap) {
-        if !lost.told {
+        if !lost.reported {
             report::gap_opened(self.pipeline.settings.stream.as_str(), &lost.why);
         }
         self.pipeline.status.update(|status| {
-            status.gaps += u64::from(!lost.told);
+            status.gaps += u64::from(!lost.reported);
             status.state = State::Gap;
             status.consistent = false;
             status.reason.clone_from(&lost.why);

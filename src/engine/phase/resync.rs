@@ -50,7 +50,7 @@ pub(crate) struct Comparer<'a> {
     pub(crate) source: Arc<dyn Store>,
     /// Whether the tail runs at the same time, so that each row must go through a window.
     pub(crate) live: bool,
-    /// Whether to keep rows that only the sink has, because they may belong to others.
+    /// Whether to keep rows that only the sink has, because another program may own them.
     pub(crate) keep_extra: bool,
     pub(crate) tally: Tally,
     /// Digest of the keys that both the sink and the source have.
@@ -98,7 +98,7 @@ impl<'a> Comparer<'a> {
 
     /// Compares everything once and writes the differences. Returns when they are durable.
     pub(crate) async fn repair(mut self) -> Result<Tally> {
-        preflight::refuse_stranger(self.pipeline).await?;
+        preflight::refuse_empty_or_other_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
         let ranges = whole(self.pipeline.sink_store.as_ref()).await?;
         self.over_sink(None, ranges).await?;
@@ -163,7 +163,7 @@ impl<'a> Comparer<'a> {
         Ok(())
     }
 
-    /// Shows in the status that a new walk over `ranges` ranges begins.
+    /// Resets the progress in the status, for a new walk with this number of ranges.
     fn begins(&self, ranges: usize) {
         self.pipeline.status.update(|status| status.walk = Walk { ranges, ..Walk::default() });
     }

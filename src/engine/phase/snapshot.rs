@@ -1,6 +1,6 @@
 //! Makes the first copy: reads every row of the source before the tail starts, several ranges of keys in parallel.
 //!
-//! Such a reading of a whole store is called a *walk*. The lanes' checkpoints record its progress in each range.
+//! Such a scan of a whole store is called a *walk*. The lanes' checkpoints record its progress in each range.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use crate::source::Fut;
 use crate::store::{Range, Store};
 use crate::telemetry::waits::waiting;
 
-/// LIMIT: ranges to read in parallel. More would not be faster: even fewer keep one sink connection busy. Each range
-/// also holds a batch of the pool.
+/// LIMIT: ranges to read in parallel. More would not be faster, because the sink's connection is already busy. Each
+/// range also holds a batch of the pool.
 pub(crate) const AT_ONCE_MAX: usize = 8;
 
 /// Makes the first copy of the given generation, or the rest of it after a restart. Returns false if the pipeline was
@@ -36,9 +36,9 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     Ok(true)
 }
 
-/// Returns a view that shows the source at one moment, and true. If the backend has no such view, returns the source's
-/// store and false. The view reads a range as one stream instead of page by page. Take it after the pin, so that the
-/// tail brings every change that the view does not show.
+/// Returns the store to copy from, and whether it is a frozen view that shows the source at one moment. A frozen view
+/// reads a range with one query instead of one per page. Call this after the pin, so that the tail delivers every
+/// change that the view does not show.
 pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> {
     let store = &pipeline.source_store;
     Ok(match store.frozen().await? {
@@ -85,8 +85,8 @@ pub(crate) async fn copy(
         claimed.tick();
         let next = async { pages.next().await.transpose() };
         let (range, batch) = match claimed.event(next).await? {
-            Event::Came(Some(page)) => page,
-            Event::Came(None) | Event::Look => continue,
+            Event::Ready(Some(page)) => page,
+            Event::Ready(None) | Event::Poll => continue,
             Event::Stop => return Ok(false),
         };
         let upto = batch.upto().clone();
@@ -118,7 +118,7 @@ fn page(
         let mut batch = pool.take().await;
         batch.begin(&walk.range(&range.name), after.clone(), Steps::Key);
         let scan = store.scan(&range, &after, batch, pool.batch_bytes());
-        let batch = waiting("the source to give a page of rows", scan).await?;
+        let batch = waiting("the source to return a page of rows", scan).await?;
         Ok((range, batch))
     })
 }

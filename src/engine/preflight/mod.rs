@@ -7,7 +7,7 @@ mod seed;
 use crate::engine::diff::pages::Pages;
 use crate::engine::pipeline::Pipeline;
 use crate::engine::plan::{self, Plan};
-use crate::engine::preflight::seed::Likeness;
+use crate::engine::preflight::seed::SampleComparison;
 use crate::engine::report;
 use crate::error::{Error, Result};
 use crate::model::{Batch, PartitionId, Position, StreamRecord};
@@ -16,11 +16,11 @@ use crate::store::{Range, Store};
 /// LIMIT: bytes of a page. Rows outside the stream's scope may come first, so several pages may have to be read.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Returns whether the destination holds data of others, which only `force` allows. Without `force`, fails if there is
-/// data, unless it is an older state of the source and `snapshot: diff` is set. Such data counts as the stream's own.
+/// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
+/// With `snapshot: diff` and without `force`, an older state of the source counts as the stream's own data.
 pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let store: &dyn Store = pipeline.sink_store.as_ref();
-    if pipeline.settings.by_difference && !pipeline.settings.force {
+    if pipeline.settings.starts_with_diff && !pipeline.settings.force {
         compare_seed(pipeline).await?;
         return Ok(false);
     }
@@ -50,31 +50,31 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
 
 /// Returns whether the first copy starts from data that the destination already holds.
 pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
-    Ok(pipeline.settings.by_difference && holds_any(pipeline.sink_store.as_ref()).await?)
+    Ok(pipeline.settings.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)
 }
 
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
 /// an older state of the source. Call this before the claim. After the claim, the data would count as the stream's own.
-pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<Likeness>> {
+pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleComparison>> {
     if !is_seeded(pipeline).await? {
         return Ok(None);
     }
-    let likeness = Likeness::of(pipeline).await?;
-    let refused = likeness.refuse_other_data(pipeline.settings.stream.as_str());
+    let sample = SampleComparison::of(pipeline).await?;
+    let refused = sample.refuse_other_data(pipeline.settings.stream.as_str());
     if refused.is_ok() || pipeline.may_replace_copy() {
-        return Ok(Some(likeness));
+        return Ok(Some(sample));
     }
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
     // revisions.
     match pipeline.converter.identity_key() {
-        Some(key) if is_same_cluster(pipeline, key).await? => Ok(Some(likeness)),
-        _ => refused.map(|()| Some(likeness)),
+        Some(key) if is_same_cluster(pipeline, key).await? => Ok(Some(sample)),
+        _ => refused.map(|()| Some(sample)),
     }
 }
 
-/// Returns whether a session makes the copy equal to the source, so that it must call [`refuse_stranger`] first. If
-/// `foreign` is true, the first generation is exempt: with `force`, it writes over other data on purpose.
-pub(crate) fn makes_alike(plan: &Plan, foreign: bool) -> bool {
+/// Returns whether the session resyncs, so that it must call [`refuse_empty_or_other_source`] first. If `foreign` is
+/// true, the first generation is exempt: with `force`, it overwrites other data on purpose.
+pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
         Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
         Plan::Pin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
@@ -87,8 +87,8 @@ pub(crate) fn makes_alike(plan: &Plan, foreign: bool) -> bool {
 ///
 /// A comparison cannot tell a row that the source has removed from one that it never had. So each walk that removes
 /// rows calls this first.
-pub(crate) async fn refuse_stranger(pipeline: &Pipeline) -> Result<()> {
-    let needs_record = pipeline.source_place.is_some() && pipeline.converter.identity_key().is_none();
+pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<()> {
+    let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
     let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.stream).await? } else { None };
     let is_same = refuse_other_source(pipeline, record.as_ref()).await?;
     if is_same || holds_any(pipeline.source_store.as_ref()).await? || !holds_any(pipeline.sink_store.as_ref()).await? {
@@ -107,18 +107,18 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Str
     if let Some(key) = pipeline.converter.identity_key() {
         return is_same_cluster(pipeline, key).await;
     }
-    if let (Some(record), Some(place)) = (record, place(pipeline).await?) {
+    if let (Some(record), Some(identity)) = (record, identity(pipeline).await?) {
         let lanes: Vec<_> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
-        if !plan::may_come_from(&lanes, &place) {
+        if !plan::may_come_from(&lanes, &identity) {
             return Err(refused(pipeline, "is not the one that was copied"));
         }
     }
-    Ok(pipeline.source_place.is_none())
+    Ok(pipeline.source_identity.is_none())
 }
 
 fn refused(pipeline: &Pipeline, what: &str) -> Error {
     Error::config(format!(
-        "make the copy of {} like its source: the source {what}; driftless changed nothing in the copy; correct `src`; \
+        "update the copy of {}: the source {what}; driftless changed nothing in the copy; correct `src`; \
          or, if another pipeline made the copy, give this one a `name` of its own; or replace the copy with \
          `--replace-copy`",
         pipeline.settings.stream
@@ -148,15 +148,15 @@ async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool
     Ok(false)
 }
 
-/// Returns the mark for the identity of the source that will be copied.
+/// Returns the checkpoint mark that records the source's identity.
 pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Position)>> {
-    Ok(place(pipeline).await?.map(|place| (plan::source(&place), Position::End)))
+    Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
 }
 
 /// Returns the source's identity. Returns `None` if the data itself contains the identity, because such data may move
 /// to another store.
-async fn place(pipeline: &Pipeline) -> Result<Option<String>> {
-    match &pipeline.source_place {
+async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
+    match &pipeline.source_identity {
         Some(ask) if pipeline.converter.identity_key().is_none() => ask().await,
         _ => Ok(None),
     }

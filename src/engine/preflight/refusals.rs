@@ -5,7 +5,7 @@
 use crate::engine::pipeline::Pipeline;
 use crate::engine::plan::{self, Plan};
 use crate::engine::preflight;
-use crate::engine::preflight::seed::Likeness;
+use crate::engine::preflight::seed::SampleComparison;
 use crate::error::Result;
 use crate::model::{Checkpoint, Claim, Finding, Level, Scope, StreamRecord};
 
@@ -34,17 +34,17 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Ref
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
     if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
         *resync = noted(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
-        if let (true, None, Ok(Some(likeness))) = (*resync, record, preflight::compare_seed(pipeline).await)
-            && likeness != Likeness::default()
+        if let (true, None, Ok(Some(sample))) = (*resync, record, preflight::compare_seed(pipeline).await)
+            && sample != SampleComparison::default()
         {
-            found.sink.push(Finding::new(Level::Note, likeness.to_string(), ""));
+            found.sink.push(Finding::new(Level::Note, sample.to_string(), ""));
         }
     }
     if matches!(plan, Plan::Pin { generation: 1, .. }) {
         noted(&mut found.source, pipeline.source_store.begin().await);
     }
-    if preflight::makes_alike(&plan, foreign) {
-        noted(&mut found.source, preflight::refuse_stranger(pipeline).await);
+    if preflight::needs_source_check(&plan, foreign) {
+        noted(&mut found.source, preflight::refuse_empty_or_other_source(pipeline).await);
     } else if record.is_some() {
         // With another source, the session would find a gap and then refuse the resync. Report that now.
         noted(&mut found.source, preflight::refuse_other_source(pipeline, record).await);

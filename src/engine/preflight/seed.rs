@@ -1,7 +1,7 @@
-//! Checks that the destination holds an older state of the source, as `snapshot: diff` claims.
+//! Checks that the destination holds an older state of the source, as `snapshot: diff` requires.
 //!
-//! If it holds other data, the first comparison would remove or overwrite nearly all of it. So a sample is compared
-//! before anything is written: rows from several places of each table.
+//! If it holds other data, the first comparison would remove or overwrite nearly all of it. So before it writes,
+//! driftless compares a sample: rows from several ranges of each table.
 
 use std::collections::HashMap;
 
@@ -11,15 +11,15 @@ use crate::engine::diff::pages::Pages;
 use crate::engine::pipeline::Pipeline;
 use crate::error::{Error, Result};
 
-/// LIMIT: places in a large table from which rows are read, and bytes of rows that are read at each place.
-const PLACES: usize = 8;
+/// LIMIT: number of ranges to sample in a large table, and bytes of rows to read from each range.
+const RANGES: usize = 8;
 const PAGE_BYTES: usize = 64 << 10;
 /// LIMIT: how many rows to compare, in all tables together.
 const ROWS: usize = 10_000;
 
 /// How a sample of the destination's rows compares with the source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Likeness {
+pub(crate) struct SampleComparison {
     /// Rows that were compared.
     rows: usize,
     /// Rows that the source has with the same contents.
@@ -30,14 +30,14 @@ pub(crate) struct Likeness {
     expired: usize,
 }
 
-impl Likeness {
+impl SampleComparison {
     /// Compares a sample of the destination's rows with the source.
     pub(crate) async fn of(pipeline: &Pipeline) -> Result<Self> {
         let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
         let tables: HashMap<_, _> =
             source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
         let mut found = Self::default();
-        for range in sink.ranges(PLACES).await? {
+        for range in sink.ranges(RANGES).await? {
             let Some(table) = tables.get(&range.table.name).filter(|_| found.rows < ROWS) else { continue };
             let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else { continue };
             let mut others = Lookup::new(source, table, page.rows().map(|row| row.key).collect());
@@ -71,7 +71,7 @@ impl Likeness {
     }
 }
 
-impl std::fmt::Display for Likeness {
+impl std::fmt::Display for SampleComparison {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { rows, same, extra, expired } = *self;
         write!(
@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn copy_with_under_one_percent_equal_rows_is_refused() {
-        let refused = |rows, same| Likeness { rows, same, ..Likeness::default() }.refuse_other_data("s").is_err();
+        let refused =
+            |rows, same| SampleComparison { rows, same, ..SampleComparison::default() }.refuse_other_data("s").is_err();
         assert!(refused(1000, 9) && refused(1, 0));
         assert!(!refused(1000, 10) && !refused(1, 1) && !refused(0, 0));
     }

@@ -10,19 +10,19 @@ use crate::journal::records::Note;
 use crate::journal::{Disk, Keys, Snapshot, snapshots};
 use crate::model::{Checkpoint, Position};
 
-/// A snapshot, and where it lies among the changes.
+/// The snapshot from which a restore starts, and the changes that make it consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
     /// The snapshot.
     pub snapshot: Snapshot,
-    /// The changes after this place are needed in addition to the snapshot's pages.
+    /// A restore applies the changes after this checkpoint on top of the snapshot's pages.
     pub begin: Checkpoint,
-    /// From this place on, pages and changes together are consistent.
+    /// From this checkpoint on, the restored state is consistent.
     pub whole: Checkpoint,
 }
 
-/// Returns the newest complete snapshot that is consistent at or before the place `end`, or `None` if there is none.
-/// The order in the log decides, not clocks.
+/// Returns the newest complete snapshot that is consistent at or before `end`, or `None` if there is none. The order in
+/// the log decides, not clocks.
 ///
 /// # Errors
 /// Corrupt, when the snapshot or anything on the way to it is damaged.
@@ -39,7 +39,7 @@ pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &Place) -> Result<Option<Bas
         // `end` may not name a closed partition, because the journal may have forgotten it. The positions of its
         // children decide instead.
         let knows = |(partition, at): (&_, &Position)| end.at.names(partition) || *at == Position::End;
-        if !whole.iter().all(knows) || !end.at.covers_what_goes_on(&whole) {
+        if !whole.iter().all(knows) || !end.at.covers_open_partitions(&whole) {
             continue;
         }
         // The pages show everything that the journal held when the snapshot began.
@@ -63,7 +63,7 @@ fn note(
 ) -> Result<(Checkpoint, Checkpoint)> {
     let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
     let mut head = None;
-    reader.pass(frame, |given, _| {
+    reader.skip_until(frame, |given, _| {
         if let Given::Note(note) = given {
             head = wanted(note);
         }

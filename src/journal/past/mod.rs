@@ -1,18 +1,18 @@
-//! Reads the past of a source from its journal: the changes between two places, and the snapshots that the journal
-//! keeps. A place is a position of each partition at which no source transaction is open.
+//! Reads the past of a source from its journal: the changes between two checkpoints, and the snapshots that the journal
+//! keeps. A [`Span`] is such a range of changes. A [`Place`] is a checkpoint at which no source transaction is open.
 //!
 //! [`Past`] is a [`Source`] like any other, and [`Pages`] is a [`Store`]. So a pipeline copies them to a destination as
 //! it copies a live source.
 //!
-//! Invariants: a piece of the past begins and ends at a place. Nothing after a gap or damage is ever returned. A
-//! snapshot is used only if the piece reaches the place where the snapshot is consistent. A [`Past`] does not wait for
-//! new changes: it reports when the destination has everything, and its caller stops the pipeline.
+//! Invariants: a span begins and ends between source transactions. Nothing after a gap or damage is ever returned. A
+//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`Past`] does not
+//! wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
 
 mod base;
 mod pages;
 mod part;
 mod place;
-mod stretch;
+mod span_reader;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -25,8 +25,8 @@ use tokio::sync::watch;
 pub use self::base::{Base, base};
 pub use self::pages::{Nothing, Pages};
 pub use self::place::{Bound, Place, place};
-use self::stretch::Stretch;
-pub use self::stretch::{Survey, survey};
+use self::span_reader::SpanReader;
+pub use self::span_reader::{Survey, survey};
 use self::tail::PastTail;
 use super::{Disk, Keys};
 use crate::error::{Error, Fault};
@@ -43,7 +43,7 @@ pub enum Speed {
     Times(f64),
 }
 
-/// A piece of a source's past: the part of its journal that is replayed.
+/// The range of a journal that is replayed.
 #[derive(Clone)]
 pub struct Span {
     /// The journal's folder.
@@ -52,40 +52,40 @@ pub struct Span {
     pub keys: Keys,
     /// The sequence of the last frame that may be read.
     pub through: u64,
-    /// Where the piece begins. No transaction is open there.
+    /// The checkpoint at which the span begins. No transaction is open there.
     pub begin: Checkpoint,
     /// The first frame that holds anything after `begin`, or an earlier frame.
     pub frame: u64,
-    /// From this place on, each state of the destination is one that the source had. If a snapshot is restored before
-    /// the changes, this is the place where that snapshot is consistent; otherwise it is `begin`.
+    /// From this checkpoint on, the destination is consistent: each of its states existed at the source. When restoring
+    /// a snapshot, this is the snapshot's consistent point; otherwise it is `begin`.
     pub whole: Checkpoint,
-    /// Where the piece ends. No transaction is open there.
+    /// The checkpoint at which the span ends. No transaction is open there.
     pub end: Checkpoint,
 }
 
-/// A piece of a source's past, which a pipeline can follow like a live source.
+/// A source that replays a range of a journal. A pipeline follows it like a live source.
 pub struct Past(Arc<Shared>);
 
 /// The state that a [`Past`] and its tail share.
 struct Shared {
     span: Span,
     speed: Speed,
-    /// Whether the engine has asked the tail for a batch. `Past::head` says what this changes.
-    flows: AtomicBool,
-    /// Whether the destination has stored the whole piece durably.
+    /// Whether the engine has asked the tail for a batch. From then on, `Past::head` returns the end of the span.
+    polled: AtomicBool,
+    /// Whether the destination has stored the whole span durably.
     done: watch::Sender<bool>,
     /// The last error from reading the journal.
     wrong: Mutex<Option<(Fault, String)>>,
 }
 
 impl Past {
-    /// Creates a source for the piece `span`. Reads nothing yet.
+    /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: Span, speed: Speed) -> Arc<Self> {
-        let (flows, done, wrong) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
-        Arc::new(Self(Arc::new(Shared { span, speed, flows, done, wrong })))
+        let (polled, done, wrong) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
+        Arc::new(Self(Arc::new(Shared { span, speed, polled, done, wrong })))
     }
 
-    /// Returns a receiver that becomes true when the destination has stored the whole piece durably.
+    /// Returns a receiver that becomes true when the destination has stored the whole span durably.
     pub fn done(&self) -> watch::Receiver<bool> {
         self.0.done.subscribe()
     }
@@ -124,7 +124,7 @@ impl Source for Past {
     fn head(&self) -> Fut<'_, Checkpoint> {
         let span = &self.0.span;
         // ORDERING: Relaxed, because the same task uses the tail and asks for heads.
-        let mut head = if self.0.flows.load(Ordering::Relaxed) { span.end.clone() } else { span.whole.clone() };
+        let mut head = if self.0.polled.load(Ordering::Relaxed) { span.end.clone() } else { span.whole.clone() };
         let ended = span.begin.iter().filter(|(_, at)| **at == Position::End);
         ended.for_each(|(partition, at)| head.advance(partition, at));
         Box::pin(async { Ok(head) })
@@ -138,13 +138,13 @@ impl Source for Past {
         Box::pin(async move {
             let (span, from) = (self.0.span.clone(), from.tail());
             let (own, fill) = (from.clone(), pool.batch_bytes());
-            let opened = tokio::task::spawn_blocking(move || Stretch::open(&span, own, fill)).await;
+            let opened = tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
             let opened = opened.map_err(|_| Error::bug("open the journal for reading: the task has panicked"))?;
-            let stretch = opened.map_err(|error| self.0.note(error))?;
+            let span_reader = opened.map_err(|error| self.0.note(error))?;
             // ORDERING: Relaxed, see `head`.
-            self.0.flows.store(false, Ordering::Relaxed);
+            self.0.polled.store(false, Ordering::Relaxed);
             self.0.passed(&from);
-            Ok(Box::new(PastTail::new(Arc::clone(&self.0), stretch, pool, from)) as Box<dyn Tail>)
+            Ok(Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from)) as Box<dyn Tail>)
         })
     }
 }

@@ -1,12 +1,12 @@
 //! Presents a snapshot in the journal as a store, which is read once from end to end.
 //!
-//! A position in this store is a frame and a row of that frame. So after a crash, reading continues where it was.
+//! A position in this store is a frame and a row of that frame. So after a crash, reading resumes at that row.
 //! Invariant: the store never reports that the source lacks a row, because the snapshot may lack a row that the source
 //! has. So the store refuses to look up a single row.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::stretch::enter;
+use super::span_reader::add_tables;
 use crate::error::{Error, Result};
 use crate::journal::reader::{Cut, Given, Reader};
 use crate::journal::{Disk, Keys, Snapshot};
@@ -43,13 +43,13 @@ impl Pages {
         let mut walk = Walk::open(disk, keys, snapshot.began)?;
         let (mut all, mut items) = (Vec::new(), 0);
         while let Some((page, _)) = walk.next(&snapshot, FILL)? {
-            items += page.rows().filter(|row| !row.table.goes_along()).count() as u64;
+            items += page.rows().filter(|row| !row.table.is_pseudo()).count() as u64;
             // An empty page comes from an empty table. The page does not name that table, but the segment defines it.
             let known = if page.is_empty() { walk.reader.tables() } else { page.tables() };
-            enter(&mut all, known);
+            add_tables(&mut all, known);
         }
         // Later changes may have newer definitions of the snapshot's tables. List only the newer ones.
-        enter(&mut all, tables);
+        add_tables(&mut all, tables);
         let (disk, keys) = (Arc::clone(disk), keys.clone());
         Ok(Self(Arc::new(Inner { disk, keys, snapshot, tables: all, items, open: Mutex::default() })))
     }
@@ -62,7 +62,7 @@ impl Pages {
     /// Fills `batch` with about `fill` bytes of rows after the position `after`.
     fn fill(&self, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
         let inner = &*self.0;
-        let (frame, row) = spot(after)?;
+        let (frame, row) = parse_cursor(after)?;
         let left = inner.open.lock().unwrap_or_else(PoisonError::into_inner).take();
         let mut walk = match left {
             Some((at, walk)) if at == *after => walk,
@@ -102,7 +102,7 @@ fn cursor(frame: u64, row: u64) -> String {
 }
 
 /// Returns the frame and the row that the position `at` names. Rows are counted from 1.
-fn spot(at: &Position) -> Result<(u64, u64)> {
+fn parse_cursor(at: &Position) -> Result<(u64, u64)> {
     let broken = || Error::corrupt("read a snapshot of the journal: the saved position in it is invalid");
     let text = std::str::from_utf8(at.boundary().ok_or_else(broken)?).map_err(|_| broken())?;
     if text.is_empty() {
@@ -144,7 +144,7 @@ impl Walk {
                 Given::Run | Given::Page(_) | Given::Note(_) => {}
                 Given::End => return Ok(None),
                 Given::Torn(Cut { segment, at, .. }) => {
-                    let text = format!("read a snapshot of the journal: segment {segment} breaks off at byte {at}");
+                    let text = format!("read a snapshot of the journal: segment {segment} is truncated at byte {at}");
                     return Err(Error::corrupt(text));
                 }
             }

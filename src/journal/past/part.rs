@@ -29,7 +29,7 @@ pub(super) fn front(batch: &Batch, marks: usize) -> Batch {
 }
 
 /// Returns everything in `batch` after mark number `marks`, or `None` if nothing follows that mark or `marks` is 0.
-pub(super) fn behind(batch: &Batch, marks: usize) -> Option<Batch> {
+pub(super) fn after(batch: &Batch, marks: usize) -> Option<Batch> {
     let last = &batch.marks()[marks.checked_sub(1)?];
     if last.upto == Position::End || (last.changes == batch.len() && marks == batch.marks().len()) {
         return None;
@@ -38,7 +38,7 @@ pub(super) fn behind(batch: &Batch, marks: usize) -> Option<Batch> {
 }
 
 /// Returns a batch without changes, which only says where `batch` begins.
-pub(super) fn place(batch: &Batch) -> Batch {
+pub(super) fn empty_at_base(batch: &Batch) -> Batch {
     let mut part = Batch::unpooled();
     part.begin(&batch.partition, batch.base().clone(), batch.steps);
     part.mark(batch.base().clone());

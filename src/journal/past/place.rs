@@ -1,4 +1,4 @@
-//! Finds the place in a journal for a time or a position: the last point before it at which no source transaction is
+//! Resolves a time or a position to a *place*: the last checkpoint up to that target at which no source transaction is
 //! open.
 //!
 //! For a time, driftless reads the log in order and stops before the first transaction that was committed after that
@@ -11,37 +11,37 @@ use std::sync::Arc;
 use super::{instant, part};
 use crate::error::{Error, Result};
 use crate::journal::reader::{Given, Reader};
-use crate::journal::records::{Note, Standing};
+use crate::journal::records::{JournalState, Note};
 use crate::journal::segment::{head_of, segments};
 use crate::journal::{Disk, Keys};
 use crate::model::{Batch, Checkpoint, Micros, PartitionId, Position};
 
-/// The time or position for which [`place`] finds a place.
+/// A target in a journal, like a recovery target in PostgreSQL. [`place`] resolves it to a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// The place before the first transaction that was committed after this time.
+    /// Stop before the first transaction that was committed after this time.
     Time(Micros),
-    /// The last place at or before this position of this partition.
+    /// Stop at the last transaction boundary at or before this position of this partition.
     Position(PartitionId, Position),
     /// The end of the journal.
     End,
 }
 
-/// A place in a journal at which no transaction is open.
+/// A checkpoint in a journal at which no source transaction is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The position of each partition.
     pub at: Checkpoint,
-    /// The sequence of the frame that holds the first change after the place. If no change follows, one more than the
-    /// last frame that was read.
+    /// The sequence of the frame that holds the first change after `at`. If no change follows, one more than the last
+    /// frame that was read.
     pub frame: u64,
-    /// Whether any change follows the place.
+    /// Whether the journal has a change after `at`.
     pub goes_on: bool,
-    /// For a time: the latest known commit time up to the place; 0 if none is known.
+    /// The latest known commit time up to `at`; 0 if none is known. Meaningful only for [`Bound::Time`].
     pub latest: Micros,
 }
 
-/// Finds the place for `bound`. Reads no frame after `through`.
+/// Resolves `bound` to a checkpoint between source transactions. Reads no frame after `through`.
 ///
 /// # Errors
 /// PositionLost, when the journal begins after `bound`, or ends before the position in `bound`; Corrupt, when anything
@@ -53,11 +53,11 @@ pub fn place(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> 
         Bound::Time(time) => {
             let all = segments(&**disk)?;
             for first in all.iter().rev() {
-                let Some(standing) = at_segment(*first).prologue()? else { continue };
+                let Some(state) = at_segment(*first).initial_state()? else { continue };
                 // Read the whole segment: a search by times would skip frames without times.
-                if standing.latest <= *time {
-                    refuse_gap(disk, *first, &standing, *time)?;
-                    return seek(at_segment(*first), bound, standing.latest, through);
+                if state.latest <= *time {
+                    refuse_gap(disk, *first, &state, *time)?;
+                    return seek(at_segment(*first), bound, state.latest, through);
                 }
             }
             Err(match all.first() {
@@ -86,8 +86,8 @@ pub fn place(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> 
 
 /// Fails if `time` lies between the last change before a gap and the moment when capturing began again: the state at
 /// that time is unknown. A segment after a gap begins without the position of any partition, like the very first one.
-fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, standing: &Standing, time: Micros) -> Result<()> {
-    if !standing.reached.is_empty() || first == 1 {
+fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
+    if !state.reached.is_empty() || first == 1 {
         return Ok(());
     }
     let made = head_of(&**disk, first)?.map_or(0, |head| head.made);
@@ -96,7 +96,7 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, standing: &Standing, time: Micro
             "find {} in the journal: driftless captured nothing between {} and {}, so the state at that time is \
              unknown",
             instant(time),
-            instant(standing.latest),
+            instant(state.latest),
             instant(made)
         ))),
         false => Ok(()),
@@ -107,8 +107,8 @@ fn nothing() -> Error {
     Error::config("find a position in the journal: the journal is still empty")
 }
 
-/// Reads on with `reader`, and finds the place for `bound`. `latest` is the latest commit time before the reader's
-/// place, if the reader does not know it yet.
+/// Advances `reader` to resolve `bound`. `latest` is the latest commit time before the reader's start, which the reader
+/// may not know yet.
 fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<Place> {
     let mut seeker = Seeker {
         bound,
@@ -141,7 +141,8 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Resu
                     break;
                 }
             }
-            // The search ends at the gap. A partition whose place was not found keeps the position that it has reached.
+            // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
+            // reached.
             Given::Note(Note::Gap { .. }) if !seeker.cut.is_empty() => break,
             Given::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
                 seeker.at.retain(|partition| !lost.names(partition) || seeker.cut.contains(partition));
@@ -150,7 +151,7 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Resu
             Given::End => break,
             Given::Torn(cut) => {
                 return Err(Error::corrupt(format!(
-                    "read the journal: segment {} breaks off at byte {}, before frames that were already durable",
+                    "read the journal: segment {} is truncated at byte {}, before frames that were already durable",
                     cut.segment, cut.at
                 )));
             }
@@ -186,8 +187,8 @@ impl Seeker<'_> {
         }
     }
 
-    /// Notes that the place lies before a transaction of `partition` that reaches into `frame`. That transaction may
-    /// have begun in an earlier frame.
+    /// Records the first frame after the stopping point of `partition`: `frame`, or the earlier frame in which the open
+    /// transaction began.
     fn cut_at(&mut self, partition: &PartitionId, frame: u64) {
         let frame = self.open.remove(partition).unwrap_or(frame);
         self.frame = if self.frame == 0 { frame } else { self.frame.min(frame) };
@@ -205,7 +206,7 @@ impl Seeker<'_> {
         }
     }
 
-    /// Moves the place over `batch`. Returns true if the place lies before the end of the batch.
+    /// Advances `at` through `batch`. Returns true if the partition's stopping point lies before the end of the batch.
     fn take(&mut self, batch: &Batch) -> Result<bool> {
         let partition = &batch.partition;
         if self.cut.contains(partition) {
@@ -226,7 +227,7 @@ impl Seeker<'_> {
             let Some(row) = (index < batch.len()).then(|| batch.row(index)) else { continue };
             let at = row.at;
             // Items that only accompany changes, such as values of sequences, have no commit time.
-            if row.table.goes_along() {
+            if row.table.is_pseudo() {
                 continue;
             }
             if at == 0 {
@@ -243,7 +244,7 @@ impl Seeker<'_> {
         Ok(false)
     }
 
-    /// Returns whether the place is final.
+    /// Returns whether the search is complete.
     fn is_over(&self) -> bool {
         match self.bound {
             Bound::End => false,

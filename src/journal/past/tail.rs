@@ -1,10 +1,9 @@
-//! The tail of a piece of the past. It returns changes as fast as the destination takes them, or at a speed relative to
-//! their commit times.
+//! The tail that replays a range of a journal. It returns changes as fast as the destination takes them, or at a speed
+//! relative to their commit times.
 //!
-//! The tail waits at two places. The first is [`super::Span::whole`]: from there on, each state is one that the source
-//! had. Only before it may the destination lack the row of a change. So the tail passes it when the destination has
-//! stored everything before it durably. The second place is the end, where the tail waits until the caller stops the
-//! pipeline.
+//! The tail pauses twice. At the consistent point, [`super::Span::whole`], it waits until the destination has durably
+//! stored all earlier changes. The reason: only before that point may a change refer to a row that the destination
+//! lacks. At the end of the span, the tail waits until the caller stops the pipeline.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,30 +12,30 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::stretch::Stretch;
+use super::span_reader::SpanReader;
 use super::{Shared, Speed, part};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Micros};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
 
-/// LIMIT: a transaction that is due within this time is already returned with the one before it.
+/// LIMIT: if the next transaction is due within this time, the tail adds it to the current batch.
 const GRAIN: Duration = Duration::from_millis(5);
 
 /// A read on another thread. It returns the reader, and the next changes.
-type Reading = JoinHandle<(Box<Stretch>, Result<Option<Batch>>)>;
+type Reading = JoinHandle<(Box<SpanReader>, Result<Option<Batch>>)>;
 
 /// The tail of a [`super::Past`]. The beginning of this file says when it waits.
 pub(super) struct PastTail {
     shared: Arc<Shared>,
     pool: Pool,
-    stretch: Option<Box<Stretch>>,
+    span_reader: Option<Box<SpanReader>>,
     reading: Option<Reading>,
     /// The changes that were read and are not returned yet.
     next: Option<Batch>,
-    /// How far changes were returned.
+    /// The checkpoint up to which this tail has returned changes.
     given: Checkpoint,
-    /// How far changes are durable in the destination.
+    /// The checkpoint up to which the destination has durably stored changes.
     durable: Checkpoint,
     clock: Option<Clock>,
 }
@@ -58,16 +57,16 @@ impl Clock {
 }
 
 impl PastTail {
-    pub(super) fn new(shared: Arc<Shared>, stretch: Stretch, pool: &Pool, from: Checkpoint) -> Self {
-        let (pool, stretch) = (pool.clone(), Some(Box::new(stretch)));
-        Self { shared, pool, stretch, reading: None, next: None, durable: from.clone(), given: from, clock: None }
+    pub(super) fn new(shared: Arc<Shared>, span_reader: SpanReader, pool: &Pool, from: Checkpoint) -> Self {
+        let (pool, span_reader) = (pool.clone(), Some(Box::new(span_reader)));
+        Self { shared, pool, span_reader, reading: None, next: None, durable: from.clone(), given: from, clock: None }
     }
 
     /// Returns the next batch once it is due. Cancel-safe: if a caller drops this future, the next call returns what
     /// was already read.
     async fn advance(&mut self) -> Result<Batch> {
         // ORDERING: Relaxed, see `Past::head`.
-        self.shared.flows.store(true, Ordering::Relaxed);
+        self.shared.polled.store(true, Ordering::Relaxed);
         loop {
             let whole = &self.shared.span.whole;
             if self.given.covers(whole) && !self.durable.covers(whole) {
@@ -93,18 +92,18 @@ impl PastTail {
     async fn read(&mut self) -> Result<()> {
         if self.reading.is_none() {
             let gone = || Error::bug("read the journal: an earlier read failed");
-            let mut stretch = self.stretch.take().ok_or_else(gone)?;
+            let mut span_reader = self.span_reader.take().ok_or_else(gone)?;
             self.reading = Some(tokio::task::spawn_blocking(move || {
-                let piece = stretch.next();
-                (stretch, piece)
+                let piece = span_reader.next();
+                (span_reader, piece)
             }));
         }
         let Some(reading) = self.reading.as_mut() else { return Ok(()) };
         let ended = reading.await;
         self.reading = None;
-        let (stretch, piece) = ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
+        let (span_reader, piece) = ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
         self.next = piece.map_err(|error| self.shared.note(error))?;
-        self.stretch = Some(stretch);
+        self.span_reader = Some(span_reader);
         if self.next.is_none() {
             // This is the end: wait until the caller stops the pipeline.
             std::future::pending::<()>().await;
@@ -137,7 +136,7 @@ impl PastTail {
             let is_due = |mark: usize| time_of(&batch, mark).is_none_or(|at| clock.due(at) <= soon);
             marks = (1..marks).find(|mark| !is_due(*mark)).unwrap_or(marks);
         }
-        match part::behind(&batch, marks) {
+        match part::after(&batch, marks) {
             Some(later) => (part::front(&batch, marks), Some(later)),
             None => (batch, None),
         }

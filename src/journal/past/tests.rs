@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::stretch::Stretch;
+use super::span_reader::SpanReader;
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::journal::segment::segments;
@@ -63,9 +63,9 @@ fn span(faulty: &Faulty, begin: Checkpoint, end: Checkpoint) -> Span {
 
 /// Returns the changes between `begin` and `end` as numbers of their transactions.
 fn given(faulty: &Faulty, begin: Checkpoint, end: Checkpoint, fill: usize) -> Vec<u32> {
-    let mut stretch = Stretch::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
+    let mut span_reader = SpanReader::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
     let mut all = Vec::new();
-    while let Some(batch) = stretch.next().unwrap() {
+    while let Some(batch) = span_reader.next().unwrap() {
         all.extend(batch.rows().map(|row| std::str::from_utf8(row.key).unwrap().parse::<u32>().unwrap()));
     }
     all

@@ -1,8 +1,8 @@
 //! Decides where a capture begins.
 //!
 //! A capture reads the source into the journal. It begins where the journal ends, if the source still has what follows.
-//! If not, the journal gets a gap, and the capture begins at the checkpoint or the new pin of the stream that asks. If
-//! no particular stream asks, it begins as early as the source can, because absent destinations may need all of these
+//! If not, the journal gets a gap, and the capture begins at the checkpoint or the new pin of the requesting stream.
+//! Without such a stream, it begins as early as the source can, because absent destinations may need all of these
 //! changes.
 
 use super::hub::copy_of;
@@ -23,20 +23,20 @@ pub(super) enum Requester<'a> {
     Absent(&'a str, &'a Checkpoint),
     /// A stream that asks for a pin. `again` is set if the stream was pinned before.
     Pin { again: bool },
-    /// No particular stream.
+    /// The journal itself: the capture runs without a destination.
     Journal,
 }
 
 impl Relay {
     /// Returns whether the last capture ended because the source no longer had the next changes. Some sources report
-    /// this only while their stream is read: a new stream would open, and then fail like the last one.
+    /// this only on a read, so opening a new stream would not detect it.
     fn was_lost(&self) -> bool {
-        let ended = self.begun().as_ref().and_then(|hub| hub.ended());
+        let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
         ended.is_some_and(|error| error.fault() == Fault::PositionLost)
     }
 
-    /// Starts a capture for `requester`, where the journal ends or after a gap.
-    pub(super) async fn renew(&self, requester: Requester<'_>) -> Result<Running> {
+    /// Starts a capture for `requester` where the journal ends. If that is impossible, records a gap first.
+    pub(super) async fn start_capture(&self, requester: Requester<'_>) -> Result<Running> {
         let (writer, mut snapshot) = self.open().await?;
         let reached = writer.reached();
         let sink = match requester {
@@ -45,7 +45,7 @@ impl Relay {
         };
         if let Some(sink) = sink {
             // Fail if the source's history was replaced since this checkpoint, because the code below relies on it.
-            self.prove(sink).await?;
+            self.check_history(sink).await?;
         }
         // Whether the journal has lost its end. If so, the source's history was not replaced, and checkpoints stay
         // valid.
@@ -63,8 +63,8 @@ impl Relay {
                 Ok(tail) => return self.begin(writer, snapshot, tail),
                 Err(error) if error.fault() == Fault::PositionLost => gap = Some(error.to_string()),
                 // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
-                Err(error) if error.fault().may_pass() && matches!(requester, Requester::Follower(..)) => {
-                    return self.begin(writer, snapshot, Box::new(Away(error)));
+                Err(error) if error.fault().is_recoverable() && matches!(requester, Requester::Follower(..)) => {
+                    return self.begin(writer, snapshot, Box::new(FailedTail(error)));
                 }
                 Err(error) => return Err(error),
             }
@@ -82,14 +82,14 @@ impl Relay {
         if let Some(why) = gap {
             tracing::error!(why, "a gap in the journal: driftless cannot continue where the journal ended");
             if !is_short {
-                self.sever(sink).await?;
+                self.invalidate_readers(sink).await?;
             }
             let partitions: Vec<PartitionId> = reached.iter().map(|(partition, _)| partition.clone()).collect();
             writer.gap(&partitions, &why, (self.wanted.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
             snapshot = None;
         }
-        self.standing(&writer, from).await?;
+        self.write_positions(&writer, from).await?;
         self.begin(writer, snapshot, tail)
     }
 
@@ -111,7 +111,7 @@ impl Relay {
 
     /// Writes the position of each partition in `from` into the journal. So a reader knows these positions even before
     /// the first change.
-    async fn standing(&self, writer: &Writer, from: Checkpoint) -> Result<()> {
+    async fn write_positions(&self, writer: &Writer, from: Checkpoint) -> Result<()> {
         let (writer, now) = (writer.clone(), (self.wanted.now)());
         blocking("begin the journal", move || {
             for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
@@ -132,9 +132,9 @@ impl Relay {
 }
 
 /// The tail of a source that does not answer: fails at once, with the reason.
-struct Away(Error);
+struct FailedTail(Error);
 
-impl Tail for Away {
+impl Tail for FailedTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async { Err(copy_of(&self.0)) })
     }

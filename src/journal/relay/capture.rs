@@ -1,27 +1,27 @@
 //! The capture is the only reader of a source. It passes the source's batches to the ring (the newest batches in
-//! memory) and to the scribe (which writes the journal), and tells the source what it may forget.
+//! memory) and to the appender (which writes the journal), and tells the source what it may forget.
 
 use std::sync::Arc;
 
 use crossbeam_channel::Sender;
 
+use super::appender::Request;
 use super::hub::Hub;
-use super::scribe::Order;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId};
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how often the source is asked whether the history that it keeps has reached half of its size limit.
+/// LIMIT: how often the capture checks whether the source's retained history has reached half of its size limit.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// LIMIT: after how many periods of [`LOOK_EVERY`] the source is asked again which ended partitions it still names. The
-/// journal can forget the others.
+/// LIMIT: every this many periods of [`LOOK_EVERY`], the capture asks which ended partitions the source still lists.
+/// The journal can forget the others.
 const NAMES_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
 
-/// Reads the source until the source or the scribe fails, or the capture is stopped. After a failure, tells every
-/// follower the reason.
-pub(super) async fn run(source: Arc<dyn Source>, tail: Box<dyn Tail>, hub: Arc<Hub>, orders: Sender<Order>) {
-    if let Err(error) = follow(&*source, tail, &hub, &orders).await {
+/// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower
+/// gets the error.
+pub(super) async fn run(source: Arc<dyn Source>, tail: Box<dyn Tail>, hub: Arc<Hub>, requests: Sender<Request>) {
+    if let Err(error) = follow(&*source, tail, &hub, &requests).await {
         hub.fail(&error);
     }
 }
@@ -36,7 +36,7 @@ async fn named(naming: &mut Option<Naming<'_>>) -> Result<Checkpoint> {
     }
 }
 
-async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, orders: &Sender<Order>) -> Result<()> {
+async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, requests: &Sender<Request>) -> Result<()> {
     let mut releases = hub.releases();
     let mut look = tokio::time::interval(LOOK_EVERY);
     releases.mark_changed();
@@ -63,7 +63,7 @@ async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, orders:
             head = named(&mut naming) => {
                 // Ignore an error: if the source does not answer, its tail reports that.
                 if let (Some((ended, _)), Ok(head)) = (naming.take(), head) {
-                    hub.heard(&head, ended);
+                    hub.note_unlisted(&head, ended);
                 }
             }
             batch = tail.next() => {
@@ -71,7 +71,7 @@ async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, orders:
                 let number = hub.push(Arc::clone(&batch));
                 let gone = |_| Error::transient("read the source into the journal: the journal's writer has stopped");
                 // This never blocks. The number of batches in the pool limits what the channel holds.
-                orders.send(Order::Batch(number, batch)).map_err(gone)?;
+                requests.send(Request::Batch(number, batch)).map_err(gone)?;
             }
         }
     }

@@ -14,35 +14,35 @@ use super::hub::Hub;
 use super::ring::Slot;
 use super::{Relay, blocking};
 use crate::error::{Error, Fault, Result};
-use crate::journal::reader::Aside;
+use crate::journal::reader::ResumePoint;
 use crate::journal::{Alias, Disk, Given, Keys, Reader, aliases, records};
 use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
 
 /// Where the next batch comes from.
-enum Place {
+enum ReadFrom {
     /// From the ring, where the batch has this number.
     Memory(u64),
     /// From the journal.
-    Disk(Box<Behind>),
-    /// From neither. This is set while a piece is being read, and after an error.
+    Disk(Box<CatchUp>),
+    /// No source of batches: a read of the journal is in progress, or an error has occurred.
     Nowhere,
 }
 
-/// A reader of the journal, the last frame that it may read, and the number of the batch in the ring that follows that
-/// frame.
-struct Behind {
+/// The state of a follower that is behind. It reads the journal up to the frame `through`, and continues with the batch
+/// `then` in the ring.
+struct CatchUp {
     reader: Reader,
     through: u64,
     then: u64,
 }
 
-/// A piece that is being read from the journal.
-type Reading = JoinHandle<(Box<Behind>, Batch, Result<Given>)>;
+/// A running read of one batch from the journal.
+type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Given>)>;
 
-/// A search for the place in the journal where reading continues.
-type Opening = JoinHandle<Result<Box<Behind>>>;
+/// A running seek to where the follower continues in the journal.
+type Opening = JoinHandle<Result<Box<CatchUp>>>;
 
 /// The tail of one destination, which shares the reader of the source with the other destinations.
 pub(super) struct Follower {
@@ -52,10 +52,10 @@ pub(super) struct Follower {
     pool: Pool,
     disk: Arc<dyn Disk>,
     keys: Keys,
-    place: Place,
+    read_from: ReadFrom,
     reading: Option<Reading>,
     /// The search that is running. If the caller drops the future of `next`, the next call waits for the same search.
-    /// If each call began a new one, none might ever finish.
+    /// If each call started over, the search might never finish.
     opening: Option<Opening>,
     /// The destination's first checkpoint, advanced by everything that this follower has returned.
     given: Checkpoint,
@@ -63,7 +63,7 @@ pub(super) struct Follower {
     /// returns, in place of the journal's own positions.
     aliases: Vec<Alias>,
     /// Where the follower last switched from the journal to memory. If it falls behind again, it searches from there.
-    aside: Option<Aside>,
+    resume_point: Option<ResumePoint>,
 }
 
 impl Follower {
@@ -79,23 +79,23 @@ impl Follower {
             pool: pool.clone(),
             disk: relay.disk()?,
             keys: relay.wanted.keys.clone(),
-            place: Place::Nowhere,
+            read_from: ReadFrom::Nowhere,
             reading: None,
             opening: None,
             given: from.clone(),
             aliases: Vec::new(),
-            aside: None,
+            resume_point: None,
         };
-        let (disk, keys, place) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
+        let (disk, keys, start) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
         let through = hub.durable().1;
-        let found = blocking("find a position in the journal", move || aliases(&disk, &keys, &place, through)).await;
+        let found = blocking("find a position in the journal", move || aliases(&disk, &keys, &start, through)).await;
         follower.aliases = found.map_err(lost)?;
-        let behind = opened(follower.fall_back().await)?;
-        // Tell the hub before registering. Otherwise the scribe could overwrite the registration with an earlier
+        let catch_up = opened(follower.fall_back().await)?;
+        // Tell the hub before registering. Otherwise the appender could overwrite the registration with an earlier
         // position of this destination.
         hub.sink(name, from);
-        relay.register((name, from), Some(behind.reader.needs())).await?;
-        follower.place = Place::Disk(behind);
+        relay.register((name, from), Some(catch_up.reader.needs())).await?;
+        follower.read_from = ReadFrom::Disk(catch_up);
         Ok(follower)
     }
 
@@ -107,33 +107,33 @@ impl Follower {
             if let Some(opening) = self.opening.as_mut() {
                 let ended = opening.await;
                 self.opening = None;
-                self.place = Place::Disk(opened(ended)?);
+                self.read_from = ReadFrom::Disk(opened(ended)?);
             }
-            match self.place {
-                Place::Memory(number) => {
-                    if let Some(batch) = self.remember(number).await? {
+            match self.read_from {
+                ReadFrom::Memory(number) => {
+                    if let Some(batch) = self.read_ring(number).await? {
                         return Ok(batch);
                     }
                 }
-                Place::Disk(_) => {
-                    // If this call is dropped while it waits for an empty batch, the follower still knows its place.
+                ReadFrom::Disk(_) => {
+                    // If this call is dropped while it waits for an empty batch, the follower keeps its position.
                     let batch = self.pool.take().await;
                     self.start(batch);
                 }
-                Place::Nowhere => return Err(Error::bug("read the journal: an earlier read failed")),
+                ReadFrom::Nowhere => return Err(Error::bug("read the journal: an earlier read failed")),
             }
         }
     }
 
-    /// Returns the batch `number` if the ring has it. Otherwise waits for news or starts to search the journal, and
-    /// returns `None`: the caller must try again.
-    async fn remember(&mut self, number: u64) -> Result<Option<Batch>> {
+    /// Returns the batch `number` if the ring has it. Otherwise waits for a new batch or starts to search the journal,
+    /// and returns `None`: the caller must try again.
+    async fn read_ring(&mut self, number: u64) -> Result<Option<Batch>> {
         self.news.mark_unchanged();
         match self.hub.get(number)? {
             Slot::Here(batch) => {
                 let mut own = self.pool.take().await;
                 own.copy_from(&batch);
-                self.place = Place::Memory(number + 1);
+                self.read_from = ReadFrom::Memory(number + 1);
                 self.note(&mut own)?;
                 Ok(Some(own))
             }
@@ -148,55 +148,57 @@ impl Follower {
         }
     }
 
-    /// Starts to read the next piece of the journal into `batch`, on a thread where waiting for the disk blocks no
+    /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
     /// other task.
     fn start(&mut self, mut batch: Batch) {
-        let Place::Disk(mut behind) = std::mem::replace(&mut self.place, Place::Nowhere) else { return };
+        let ReadFrom::Disk(mut catch_up) = std::mem::replace(&mut self.read_from, ReadFrom::Nowhere) else { return };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
-            let given = behind.reader.next(&mut batch, fill, behind.through);
-            (behind, batch, given)
+            let given = catch_up.reader.next(&mut batch, fill, catch_up.through);
+            (catch_up, batch, given)
         }));
     }
 
-    /// Waits for the piece that is being read, and returns it, or `None` if it holds nothing for the destination.
+    /// Waits for the running read of the journal, and returns its batch. Returns `None` if no read is running, or if it
+    /// found no changes.
     async fn read(&mut self) -> Result<Option<Batch>> {
         let Some(reading) = self.reading.as_mut() else { return Ok(None) };
         let ended = reading.await;
         self.reading = None;
-        let (behind, mut batch, given) = ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
+        let (catch_up, mut batch, given) =
+            ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
         // Retention may have removed a frame that this destination does not need. So search again. If the destination
         // needs the frame, the search fails.
         if given.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
-            self.aside = None;
+            self.resume_point = None;
             self.opening = Some(self.fall_back());
             return Ok(None);
         }
         match given.map_err(lost)? {
             Given::Run => {
-                self.hub.read(behind.reader.reached(), behind.reader.needs());
-                self.place = Place::Disk(behind);
+                self.hub.note_progress(catch_up.reader.reached(), catch_up.reader.needs());
+                self.read_from = ReadFrom::Disk(catch_up);
                 self.note(&mut batch)?;
                 Ok(Some(batch))
             }
             // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.note` fails at
             // the next batch.
             Given::Page(_) | Given::Note(_) => {
-                self.place = Place::Disk(behind);
+                self.read_from = ReadFrom::Disk(catch_up);
                 Ok(None)
             }
             Given::End => {
                 let (last, through) = self.hub.durable();
-                self.place = if through > behind.through {
-                    Place::Disk(Box::new(Behind { through, then: last + 1, ..*behind }))
+                self.read_from = if through > catch_up.through {
+                    ReadFrom::Disk(Box::new(CatchUp { through, then: last + 1, ..*catch_up }))
                 } else {
-                    self.aside = behind.reader.aside().or(self.aside.take());
-                    Place::Memory(behind.then)
+                    self.resume_point = catch_up.reader.resume_point().or(self.resume_point.take());
+                    ReadFrom::Memory(catch_up.then)
                 };
                 Ok(None)
             }
             Given::Torn(cut) => Err(lost(Error::corrupt(format!(
-                "read the journal: segment {} breaks off at byte {}, before frames that were already durable",
+                "read the journal: segment {} is truncated at byte {}, before frames that were already durable",
                 cut.segment, cut.at
             )))),
         }
@@ -211,7 +213,7 @@ impl Follower {
         }
         let (partition, given) = (&batch.partition, self.given.get(&batch.partition));
         if batch.base() > given {
-            self.place = Place::Nowhere;
+            self.read_from = ReadFrom::Nowhere;
             let base = batch.base();
             return Err(Error::position_lost(format!(
                 "read the journal from {partition} {given}: the changes before {base} are missing"
@@ -225,15 +227,15 @@ impl Follower {
     fn fall_back(&self) -> Opening {
         let (last, through) = self.hub.durable();
         let (disk, keys, given) = (Arc::clone(&self.disk), self.keys.clone(), self.given.clone());
-        let aside = self.aside.clone();
+        let resume_point = self.resume_point.clone();
         tokio::task::spawn_blocking(move || {
-            let reader = Reader::at_checkpoint_near(disk, keys, &given, aside.as_ref())?;
-            Ok(Box::new(Behind { reader, through, then: last + 1 }))
+            let reader = Reader::at_checkpoint_near(disk, keys, &given, resume_point.as_ref())?;
+            Ok(Box::new(CatchUp { reader, through, then: last + 1 }))
         })
     }
 }
 
-fn opened(ended: Result<Result<Box<Behind>>, JoinError>) -> Result<Box<Behind>> {
+fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>> {
     ended.map_err(|_| Error::bug("open the journal for reading: the task has panicked"))?.map_err(lost)
 }
 

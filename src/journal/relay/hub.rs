@@ -1,4 +1,4 @@
-//! The hub is the state that three parts of a relay share: the capture (reads the source), the scribe (writes the
+//! The hub is the state that three parts of a relay share: the capture (reads the source), the appender (writes the
 //! journal) and the followers (feed the pipelines). It holds the ring (the newest batches), the end of the journal, and
 //! why the capture ended.
 
@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
+use super::frame_index::FrameIndex;
 use super::lock;
 use super::releases::Releases;
 use super::ring::{Ring, Slot};
-use super::trail::Trail;
 use crate::error::Error;
 use crate::journal::Snapshot;
 use crate::model::{Batch, Checkpoint, PartitionId, Position};
@@ -24,7 +24,7 @@ pub(super) fn copy_of(error: &Error) -> Error {
 /// The shared state of one capture.
 pub(super) struct Hub {
     state: Mutex<State>,
-    /// Changes whenever there is something new for a follower.
+    /// Wakes the followers whenever the state changes.
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
     release: watch::Sender<Checkpoint>,
@@ -43,14 +43,14 @@ pub(super) struct State {
     /// For each partition, the last durable position at which no transaction was open, if one is known.
     closed: Checkpoint,
     releases: Releases,
-    /// Partitions that have ended in the journal and that the source no longer names.
+    /// Partitions that have ended in the journal and that the source no longer lists.
     unnamed: Vec<PartitionId>,
-    trail: Trail,
+    index: FrameIndex,
     /// Why the capture ended.
     end: Option<Error>,
     /// Why the journal waits for room on its disk, if it does.
     paused: Option<String>,
-    deserted: bool,
+    stopped: bool,
     /// The newest complete snapshot in the journal with no gap after it.
     snapshot: Option<Snapshot>,
 }
@@ -58,11 +58,11 @@ pub(super) struct State {
 impl State {
     /// Drops ended partitions that the journal has forgotten.
     fn forget(&mut self) {
-        let Self { reached, closed, trail, unnamed, .. } = self;
+        let Self { reached, closed, index, unnamed, .. } = self;
         let gone: Vec<PartitionId> = unnamed.extract_if(.., |partition| !reached.names(partition)).collect();
         if !gone.is_empty() {
             closed.retain(|partition| !gone.contains(partition));
-            trail.forget(&gone);
+            index.forget(&gone);
         }
     }
 }
@@ -72,15 +72,14 @@ impl Hub {
     /// to `keep` durable batches.
     pub(super) fn new(keep: usize, sequence: u64, reached: &Checkpoint, releases: Releases) -> Arc<Self> {
         let release = watch::Sender::new(releases.upto(reached));
-        let mut trail = Trail::default();
-        trail.note(reached, sequence);
+        let mut index = FrameIndex::default();
+        index.note(reached, sequence);
         let (ring, reached) = (Ring::new(keep), reached.clone());
         let closed =
             reached.iter().filter(|(_, at)| at.ordinal() == 0).map(|(p, at)| (p.clone(), at.clone())).collect();
-        let (end, paused, deserted, snapshot) = (None, None, false, None);
+        let (end, paused, stopped, snapshot) = (None, None, false, None);
         let unnamed = Vec::new();
-        let state =
-            State { ring, sequence, reached, closed, releases, unnamed, trail, end, paused, deserted, snapshot };
+        let state = State { ring, sequence, reached, closed, releases, unnamed, index, end, paused, stopped, snapshot };
         Arc::new(Self {
             state: Mutex::new(state),
             news: watch::Sender::new(0),
@@ -94,14 +93,14 @@ impl Hub {
         lock(&self.state)
     }
 
-    fn tell(&self) {
+    fn notify(&self) {
         self.news.send_modify(|count| *count += 1);
     }
 
     /// Adds a batch to the ring, and returns the batch's number.
     pub(super) fn push(&self, batch: Arc<Batch>) -> u64 {
         let number = self.lock().ring.push(batch);
-        self.tell();
+        self.notify();
         number
     }
 
@@ -117,34 +116,34 @@ impl Hub {
             state.forget();
         }
         self.released();
-        self.tell();
+        self.notify();
     }
 
     /// Returns the first frame that each known destination still needs. Leaves out a destination if that frame is
     /// unknown. Also notes the journal's current end, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
-        let State { trail, reached, sequence, releases, .. } = &mut *state;
-        trail.note(reached, *sequence);
-        releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), trail.needs(upto)?))).collect()
+        let State { index, reached, sequence, releases, .. } = &mut *state;
+        index.note(reached, *sequence);
+        releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
     }
 
     /// Remembers that a destination with everything up to `reached` needs no frame before `needs`. Followers report
     /// this while they read the journal, because after a restart the hub knows only the journal's end.
-    pub(super) fn read(&self, reached: &Checkpoint, needs: u64) {
-        self.lock().trail.note(reached, needs.saturating_sub(1));
+    pub(super) fn note_progress(&self, reached: &Checkpoint, needs: u64) {
+        self.lock().index.note(reached, needs.saturating_sub(1));
     }
 
-    /// Returns the partitions whose end is durable in the journal and that the source may still name.
+    /// Returns the partitions whose end is durable in the journal and that the source may still list.
     pub(super) fn ends(&self) -> Vec<PartitionId> {
         let state = self.lock();
         let ended = state.reached.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
         ended.filter(|partition| !state.unnamed.contains(partition)).cloned().collect()
     }
 
-    /// Notes which partitions of `ended` are missing in `head`, the source's head. Request the head only after these
-    /// partitions have ended in the journal.
-    pub(super) fn heard(&self, head: &Checkpoint, ended: Vec<PartitionId>) {
+    /// Records which of the `ended` partitions the source's `head` no longer lists. The caller must request the head
+    /// after these partitions have ended in the journal.
+    pub(super) fn note_unlisted(&self, head: &Checkpoint, ended: Vec<PartitionId>) {
         if !head.is_empty() {
             self.lock().unnamed.extend(ended.into_iter().filter(|partition| !head.names(partition)));
         }
@@ -200,12 +199,12 @@ impl Hub {
         self.release.subscribe()
     }
 
-    /// Returns a receiver that changes whenever there may be something new for a follower.
+    /// Returns a receiver that wakes a follower whenever the state may have changed.
     pub(super) fn news(&self) -> watch::Receiver<u64> {
         self.news.subscribe()
     }
 
-    /// Returns what the ring has under `number`. Fails if the capture has ended and the journal does not durably hold
+    /// Looks up the batch `number` in the ring. Fails if the capture has ended and the journal does not durably hold
     /// that batch.
     pub(super) fn get(&self, number: u64) -> Result<Slot, Error> {
         let state = self.lock();
@@ -224,7 +223,7 @@ impl Hub {
         (state.ring.durable(), state.sequence)
     }
 
-    /// Waits until `look` finds something in the state.
+    /// Waits until `look` returns `Some` for the state, and returns that value.
     ///
     /// # Errors
     /// Why the capture has ended.
@@ -244,7 +243,7 @@ impl Hub {
     }
 
     /// Returns a durable position of the journal at which no transaction is open. Waits until there is one.
-    pub(super) async fn place(&self) -> Result<Checkpoint, Error> {
+    pub(super) async fn transaction_boundary(&self) -> Result<Checkpoint, Error> {
         let _waits = Waiting::on("the journal to reach the end of a source transaction");
         self.wait(|state| {
             let is_closed = state.reached.iter().all(|(partition, _)| state.closed.names(partition));
@@ -256,7 +255,7 @@ impl Hub {
     /// Waits until the journal durably holds everything up to `head`.
     pub(super) async fn reach(&self, head: &Checkpoint) -> Result<(), Error> {
         let _waits = Waiting::on("the journal to catch up with the source");
-        self.wait(|state| state.reached.covers_what_goes_on(head).then_some(())).await
+        self.wait(|state| state.reached.covers_open_partitions(head).then_some(())).await
     }
 
     /// Returns the durable position of each partition in the journal.
@@ -265,19 +264,19 @@ impl Hub {
     }
 
     /// Waits until the capture has ended, or was stopped.
-    pub(super) async fn over(&self) {
-        self.wait(|state| state.deserted.then_some(())).await.unwrap_or_default();
+    pub(super) async fn wait_for_end(&self) {
+        self.wait(|state| state.stopped.then_some(())).await.unwrap_or_default();
     }
 
-    /// Begins to look for changes that make a snapshot useless: patches that move a key, and emptied tables.
-    pub(super) fn look_out(&self) {
+    /// Starts to track changes that invalidate a snapshot: patches that move a key, and emptied tables.
+    pub(super) fn start_tracking(&self) {
         // ORDERING: Relaxed; the channel through which the snapshot then begins makes these writes visible.
         self.moves.store(false, Ordering::Relaxed);
         self.clears.store(false, Ordering::Relaxed);
     }
 
-    /// Stops looking for the changes that [`Hub::look_out`] names.
-    pub(super) fn look_away(&self) {
+    /// Stops tracking the changes that invalidate a snapshot.
+    pub(super) fn stop_tracking(&self) {
         self.moved();
         self.cleared();
     }
@@ -288,7 +287,7 @@ impl Hub {
         self.moves.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether a patch has moved a key since [`Hub::look_out`]. True while no snapshot is taken.
+    /// Returns whether a patch has moved a key since the current snapshot began. True while no snapshot is taken.
     pub(super) fn has_moved(&self) -> bool {
         // ORDERING: Relaxed, see `moved`.
         self.moves.load(Ordering::Relaxed)
@@ -300,7 +299,7 @@ impl Hub {
         self.clears.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether a table was emptied since [`Hub::look_out`]. True while no snapshot is taken.
+    /// Returns whether a table was emptied since the current snapshot began. True while no snapshot is taken.
     pub(super) fn has_cleared(&self) -> bool {
         // ORDERING: Relaxed, see `moved`.
         self.clears.load(Ordering::Relaxed)
@@ -319,7 +318,7 @@ impl Hub {
     /// Ends the capture with `error`. Only the first error counts.
     pub(super) fn fail(&self, error: &Error) {
         self.lock().end.get_or_insert_with(|| copy_of(error));
-        self.tell();
+        self.notify();
     }
 
     pub(super) fn ended(&self) -> Option<Error> {
@@ -330,7 +329,7 @@ impl Hub {
         self.lock().end.is_some()
     }
 
-    /// Logs that the journal waits for room on its disk, with the reason `why`, or that it continues.
+    /// Records whether a full disk has paused the journal, and logs each change. `why` is the disk's error.
     pub(super) fn paused(&self, why: Option<&Error>) {
         let mut state = self.lock();
         match (why, state.paused.is_some()) {
@@ -355,13 +354,13 @@ impl Hub {
     }
 
     /// Marks the capture as stopped.
-    pub(super) fn desert(&self) {
-        self.lock().deserted = true;
-        self.tell();
+    pub(super) fn mark_stopped(&self) {
+        self.lock().stopped = true;
+        self.notify();
     }
 
     /// Returns whether the capture was stopped.
-    pub(super) fn is_deserted(&self) -> bool {
-        self.lock().deserted
+    pub(super) fn is_stopped(&self) -> bool {
+        self.lock().stopped
     }
 }

@@ -3,48 +3,48 @@
 //! ```text
 //!                       ┌─▶ ring ─▶ follower ─▶ the tail of a pipeline that keeps up
 //! source's tail ─▶ capture
-//!                       └─▶ scribe ─▶ journal ─▶ follower ─▶ … of one that is behind
-//! source's store ─▶ snapshot ─┘
+//!                       └─▶ appender ─▶ journal ─▶ follower ─▶ … of one that is behind
+//! source's store ─▶ snapshot ──┘
 //! ```
 //!
-//! The *capture* reads the source. The *scribe* writes the journal. The *ring* holds the newest batches in memory. Each
-//! destination has a *follower*, which reads the ring while it keeps up, and the journal while it is behind. The *hub*
-//! is the state that they share.
+//! The *capture* reads the source. The *appender* writes the journal. The *ring* holds the newest batches in memory.
+//! Each destination has a *follower*, which reads the ring while it keeps up, and the journal while it is behind. The
+//! *hub* is the state that they share.
 //!
 //! The [`Source`] that [`Relay::source`] returns has the same positions as the original one. So a stream can continue
 //! from the original source if the journal is lost.
 //!
-//! Invariants: the source is told to forget only what [`releases`] allows. A capture continues exactly where the
+//! Invariants: the source discards only the history that [`releases`] allows. A capture continues exactly where the
 //! journal ends, or the journal records a gap there. A destination that is behind does not slow the others, because it
 //! holds none of their batches.
 //!
 //! If a capture fails, every follower fails with the same fault, and its pipeline decides whether to retry. The next
-//! tail that a pipeline opens starts another capture. If no pipeline opens one, `again` starts it. After the disk has
-//! failed, no capture starts any more.
+//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `restart` starts the capture. After
+//! the disk has failed, no capture starts any more.
 
-mod again;
+mod appender;
 mod begin;
 mod capture;
+mod flusher;
 mod follower;
 #[cfg(test)]
 mod forget_tests;
+mod frame_index;
 mod hub;
+mod invalidation;
 mod overflow;
 #[cfg(test)]
 mod overflow_tests;
-mod press;
 mod releases;
+mod restart;
 mod ring;
 #[cfg(test)]
 mod room_tests;
-mod scribe;
-mod severed;
 mod snapshot;
 #[cfg(test)]
 mod snapshot_tests;
 #[cfg(test)]
 mod tests;
-mod trail;
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -53,17 +53,17 @@ use crossbeam_channel::{Receiver, Sender};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
+use self::appender::{Appender, Request, Round};
 use self::begin::Requester;
+use self::flusher::Flusher;
 use self::follower::Follower;
 use self::hub::Hub;
+use self::invalidation::ValidStarts;
 pub use self::overflow::Overflow;
-use self::press::Press;
 pub use self::releases::Ack;
 use self::releases::Releases;
-use self::scribe::{Order, Round, Scribe};
-use self::severed::Known;
 pub use self::snapshot::Snapshots;
-use self::snapshot::Taker;
+use self::snapshot::Snapshotter;
 use super::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Checkpoint, Micros};
@@ -74,8 +74,8 @@ use crate::source::{Fut, Source, Tail};
 pub struct Wanted {
     /// The name of the journal in metrics.
     pub name: String,
-    /// The names of the streams that follow the journal. With `ack: sink`, the source keeps everything until each of
-    /// them has reported.
+    /// The names of the streams that follow the journal. With `ack: sink`, the source keeps its history until each
+    /// stream has reported a checkpoint.
     pub names: Vec<String>,
     /// When the source may forget a change.
     pub ack: Ack,
@@ -101,13 +101,13 @@ pub struct Relay {
     wanted: Wanted,
     running: Mutex<Option<Running>>,
     disk: OnceLock<Arc<dyn Disk>>,
-    /// The hub of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
+    /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
     hub: std::sync::Mutex<Option<Arc<Hub>>>,
     /// Locked while the file of a registered reader is replaced. Two callers at once would overwrite each other's
     /// temporary file.
-    places: Arc<std::sync::Mutex<()>>,
-    known: Known,
-    /// How the disk failed, if it did.
+    cursor_lock: Arc<std::sync::Mutex<()>>,
+    valid_starts: ValidStarts,
+    /// The error message, if the disk has failed.
     broken: OnceLock<String>,
 }
 
@@ -120,7 +120,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.hub.desert();
+        self.hub.mark_stopped();
         self.capture.abort();
         self.snapshots.iter().for_each(JoinHandle::abort);
     }
@@ -146,8 +146,8 @@ impl Relay {
             running: Mutex::new(None),
             disk: OnceLock::new(),
             hub: Default::default(),
-            places: Arc::default(),
-            known: Known::default(),
+            cursor_lock: Arc::default(),
+            valid_starts: ValidStarts::default(),
             broken: OnceLock::new(),
         })
     }
@@ -157,8 +157,8 @@ impl Relay {
         Arc::new(Journaled { relay: Arc::clone(self), name: name.to_owned() })
     }
 
-    /// Reads the source into the journal for no particular stream, until that fails. Begins where the journal ends, or
-    /// else as early as the source can.
+    /// Reads the source into the journal until an error occurs, even if no stream follows the journal. Begins where the
+    /// journal ends, or else as early as the source can.
     ///
     /// # Errors
     /// Why the capture has failed. The call never ends without an error.
@@ -167,20 +167,20 @@ impl Relay {
         hub.wait(|_| None).await
     }
 
-    /// Returns the hub of the running capture, if there is one.
+    /// Returns the shared state of the running capture, if there is one.
     async fn current(&self) -> Option<Arc<Hub>> {
         let running = self.running.lock().await;
         running.as_ref().filter(|running| !running.hub.has_ended()).map(|running| Arc::clone(&running.hub))
     }
 
     /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last
-    /// changes. The source still has them, because it was not told to forget them.
+    /// changes. The source still has them, because the relay has not released them.
     ///
     /// # Errors
     /// Why the journal could not be written.
     pub async fn stop(&self) -> Result<()> {
         let mut running = self.running.lock().await;
-        self.begun().take();
+        self.last_hub().take();
         // Keep the lock, so that no caller opens the journal before it is closed.
         let Some(ended) = running.take() else { return Ok(()) };
         match self.finish(ended).await {
@@ -195,15 +195,15 @@ impl Relay {
         }
     }
 
-    /// Clears away a capture that has ended. Returns the hub of the running capture, if there is one.
-    async fn clear_away(&self, running: &mut Option<Running>) -> Result<Option<Arc<Hub>>> {
+    /// Cleans up after a capture that has ended. Returns the shared state of the running capture, if there is one.
+    async fn reap_capture(&self, running: &mut Option<Running>) -> Result<Option<Arc<Hub>>> {
         if let Some(ended) = running.take_if(|running| running.hub.has_ended()) {
             self.finish(ended).await?;
         }
         Ok(running.as_ref().map(|running| Arc::clone(&running.hub)))
     }
 
-    fn begun(&self) -> std::sync::MutexGuard<'_, Option<Arc<Hub>>> {
+    fn last_hub(&self) -> std::sync::MutexGuard<'_, Option<Arc<Hub>>> {
         lock(&self.hub)
     }
 
@@ -266,68 +266,68 @@ impl Relay {
         let releases = Releases::new(self.wanted.ack, names);
         let hub = Hub::new(self.pool().count() / 2, writer.durable(), &writer.reached(), releases);
         hub.set_snapshot(snapshot);
-        self.begun().replace(Arc::clone(&hub));
-        let (orders, to_write) = crossbeam_channel::unbounded();
+        self.last_hub().replace(Arc::clone(&hub));
+        let (requests, to_write) = crossbeam_channel::unbounded();
         let (done, written) = crossbeam_channel::bounded(1);
         let failed = |error| Error::transient("start the journal's threads").because(error);
-        let scribe = Scribe {
+        let appender = Appender {
             name: self.wanted.name.clone(),
             sinks: self.wanted.names.clone(),
             hub: Arc::clone(&hub),
-            press: Press::start(&writer).map_err(failed)?,
+            flusher: Flusher::start(&writer).map_err(failed)?,
             writer,
             disk: self.disk()?,
-            places: Arc::clone(&self.places),
-            orders: to_write,
+            cursor_lock: Arc::clone(&self.cursor_lock),
+            requests: to_write,
             done,
             retention: self.wanted.retention,
             now: self.wanted.now,
             tidied: std::time::Instant::now(),
-            told: Vec::new(),
-            taken: 0,
-            unseen: 0,
+            reported: Vec::new(),
+            snapshot_bytes: 0,
+            unchecked_bytes: 0,
             round: Round::default(),
             under_way: None,
         };
-        scribe.start().map_err(failed)?;
-        let snapshots = self.taker(&hub, &orders).map(|taker| tokio::spawn(snapshot::run(taker)));
-        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), orders));
+        appender.start().map_err(failed)?;
+        let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshot::run(snapshotter)));
+        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests));
         Ok(Running { hub, capture, snapshots, written })
     }
 
-    /// Creates the [`Taker`], which takes snapshots while a capture runs. Returns `None` if the settings want no
-    /// snapshots.
-    fn taker(&self, hub: &Arc<Hub>, orders: &Sender<Order>) -> Option<Taker> {
+    /// Returns `None` if snapshots are turned off.
+    fn snapshotter(&self, hub: &Arc<Hub>, requests: &Sender<Request>) -> Option<Snapshotter> {
         let wanted = self.wanted.snapshots.as_ref()?;
-        Some(Taker {
+        Some(Snapshotter {
             name: self.wanted.name.clone(),
             source: Arc::clone(&self.source),
             store: Arc::clone(&wanted.store),
             every: Micros::try_from(wanted.every.as_micros()).unwrap_or(Micros::MAX),
             hub: Arc::clone(hub),
-            orders: orders.clone(),
+            requests: requests.clone(),
             now: self.wanted.now,
         })
     }
 
-    /// Returns the hub of the running capture. Starts a capture if none is running; [`begin`] decides where it begins.
+    /// Returns the shared state of the running capture. Starts a capture if none is running; [`begin`] decides where it
+    /// begins.
     async fn ensure(self: &Arc<Self>, requester: Requester<'_>) -> Result<Arc<Hub>> {
         let mut running = self.running.lock().await;
-        if let Some(hub) = self.clear_away(&mut running).await? {
+        if let Some(hub) = self.reap_capture(&mut running).await? {
             return Ok(hub);
         }
-        let begun = self.renew(requester).await?;
+        let begun = self.start_capture(requester).await?;
         let hub = Arc::clone(&running.insert(begun).hub);
-        tokio::spawn(again::watch(Arc::downgrade(self), self.wanted.name.clone(), Arc::clone(&hub)));
+        tokio::spawn(restart::watch(Arc::downgrade(self), self.wanted.name.clone(), Arc::clone(&hub)));
         Ok(hub)
     }
 
-    /// Starts another capture where the journal ends, after the capture of the hub `after` has failed. Returns `None`
-    /// if the relay was stopped or another capture has begun since.
-    async fn go_on(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
+    /// Starts a new capture where the journal ends. `after` belongs to the capture that failed. Returns `None` if the
+    /// relay was stopped or another capture has begun since.
+    async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
         let mut running = self.running.lock().await;
-        let is_last = self.begun().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
-        if !is_last || self.clear_away(&mut running).await?.is_some() {
+        let is_last = self.last_hub().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
+        if !is_last || self.reap_capture(&mut running).await?.is_some() {
             return Ok(None);
         }
         let (writer, snapshot) = self.open().await?;
@@ -336,29 +336,29 @@ impl Relay {
         Ok(Some(Arc::clone(&running.insert(begun).hub)))
     }
 
-    /// Returns a position of the journal as the pin of the stream `name`. The source's own head may be a position that
-    /// the journal does not have.
+    /// Pins the stream `name` at a position of the journal. The source's own head would not do, because the journal may
+    /// lack that position.
     async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         let hub = self.ensure(Requester::Pin { again }).await?;
-        let place = hub.place().await?;
-        // Pin the source only now: a pin after `place` ensures that the source's store shows everything up to `place`.
+        let start = hub.transaction_boundary().await?;
+        // Pin the source only now: that ensures that the source's store shows everything up to `start`.
         self.source_pin(again).await?;
-        self.known.give(name, &place);
-        // If this capture has ended, the journal may have another gap, so `place` may be invalid.
-        hub.ended().map_or(Ok(place), Err)
+        self.valid_starts.allow(name, &start);
+        // If this capture has ended, the journal may have another gap, so `start` may be invalid.
+        hub.ended().map_or(Ok(start), Err)
     }
 
     async fn tail(self: &Arc<Self>, name: &str, from: &Checkpoint, pool: &Pool) -> Result<Box<dyn Tail>> {
         let own = from.tail();
         let hub = self.ensure(Requester::Follower(name, &own)).await?;
-        self.prove((name, &own)).await?;
+        self.check_history((name, &own)).await?;
         Ok(Box::new(Follower::new(self, &hub, name, pool, &own).await?))
     }
 
     /// Ends a capture. Waits until everything captured is durable and the journal is closed.
     async fn finish(&self, running: Running) -> Result<()> {
         let written = running.written.clone();
-        // This ends the capture. The scribe then gets no more orders, and closes the journal.
+        // This ends the capture. The appender then gets no more requests, and closes the journal.
         drop(running);
         let waited = tokio::task::spawn_blocking(move || written.recv()).await;
         let Ok(Ok(ended)) = waited else { return Err(Error::bug("close the journal: its thread has panicked")) };
@@ -393,7 +393,7 @@ impl Source for Journaled {
             if head.is_empty() {
                 return Err(Error::transient("ask the source for its newest position: its stream is not open"));
             }
-            let hub = self.relay.begun().clone();
+            let hub = self.relay.last_hub().clone();
             hub.iter().for_each(|hub| hub.name_ended(&mut head));
             Ok(head)
         })
@@ -410,7 +410,7 @@ impl Source for Journaled {
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
         Box::pin(async move {
             let hub = self.relay.ensure(Requester::Absent(&self.name, from)).await?;
-            self.relay.prove((&self.name, from)).await?;
+            self.relay.check_history((&self.name, from)).await?;
             hub.sink(&self.name, from);
             // The registration on disk keeps the changes even if the copy outlasts this process or `retain`.
             self.relay.register((&self.name, from), None).await

@@ -1,5 +1,4 @@
-//! Reads a source directly while the source has room for the changes that its destination lacks, and otherwise through
-//! a journal.
+//! Reads a source directly, and switches to a journal when the destination's backlog grows too large for the source.
 //!
 //! A source is *strained* when the history that it keeps has reached half of its size limit. Then the direct stream
 //! ends with a transient error, and a relay, which reads the source into a journal, begins at the destination's last
@@ -7,9 +6,9 @@
 //! then on the journal takes everything, and the source may forget what the journal has. When a stream is opened for a
 //! destination that has all of the journal, the journal is deleted, and reading is direct again.
 //!
-//! Invariants: the source is told to forget a change only if the destination or the journal has it. If the journal
-//! holds changes that the destination lacks, the destination reads them there, even if an earlier process wrote them.
-//! Direct stream and relay never read at the same time. A destination may have positions that the journal lacks, see
+//! Invariants: the source may discard a change only if the destination or the journal has it. If the journal holds
+//! changes that the destination lacks, the destination reads them there, even if an earlier process wrote them. Direct
+//! stream and relay never read at the same time. A destination may have positions that the journal lacks, see
 //! [`super::super::aliases`].
 
 use std::sync::{Arc, Mutex, Weak};
@@ -26,7 +25,7 @@ use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how often the source is asked whether it is strained. It answers from memory.
+/// LIMIT: how often to check whether the source retains too much history. The check needs no I/O.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// LIMIT: the pause before a failed capture is retried, in periods of [`LOOK_EVERY`].
 const AGAIN_EVERY: u32 = 5;
@@ -39,16 +38,16 @@ enum Mode {
 }
 
 /// Opens the journal's folder without creating it; `None` if it does not exist.
-pub type Look = Box<dyn Fn() -> Option<Arc<dyn Disk>> + Send + Sync>;
+pub type OpenExisting = Box<dyn Fn() -> Option<Arc<dyn Disk>> + Send + Sync>;
 
-/// The source of one stream, with a journal in reserve.
+/// The source of one stream. It spills changes into a journal if the source retains too much history.
 pub struct Overflow {
     relay: Arc<Relay>,
     name: String,
-    look: Look,
+    look: OpenExisting,
     mode: tokio::sync::Mutex<Mode>,
     /// The last known checkpoint of the destination.
-    place: Mutex<Option<Checkpoint>>,
+    checkpoint: Mutex<Option<Checkpoint>>,
     /// The direct stream that was opened last.
     direct: Mutex<Weak<Cell>>,
     watcher: Mutex<Option<JoinHandle<()>>>,
@@ -56,13 +55,13 @@ pub struct Overflow {
 
 impl Overflow {
     /// Creates the source of the stream `name`, which is read directly at first. `relay` reads the same source.
-    pub fn new(relay: Arc<Relay>, name: &str, look: Look) -> Arc<Self> {
+    pub fn new(relay: Arc<Relay>, name: &str, look: OpenExisting) -> Arc<Self> {
         Arc::new(Self {
             relay,
             name: name.to_owned(),
             look,
             mode: tokio::sync::Mutex::new(Mode::Direct),
-            place: Mutex::default(),
+            checkpoint: Mutex::default(),
             direct: Mutex::default(),
             watcher: Mutex::default(),
         })
@@ -84,11 +83,11 @@ impl Overflow {
         self.relay.stop().await
     }
 
-    /// Starts to check whether the source is strained, unless that has begun already.
+    /// Starts the task that checks the size of the source's history, unless the task is running.
     fn watch(self: &Arc<Self>) {
         let mut watcher = lock(&self.watcher);
         if watcher.is_none() {
-            *watcher = Some(tokio::spawn(look_on(Arc::downgrade(self))));
+            *watcher = Some(tokio::spawn(watch_source(Arc::downgrade(self))));
         }
     }
 
@@ -108,7 +107,7 @@ impl Overflow {
 
     /// Decides whether to read directly or through the journal, for a destination that has everything up to `own`.
     async fn decide(&self, mode: &mut Mode, own: &Checkpoint) -> Result<()> {
-        *lock(&self.place) = Some(own.clone());
+        *lock(&self.checkpoint) = Some(own.clone());
         if *mode == Mode::Direct && self.left()?.is_some() {
             *mode = Mode::Journaled;
         }
@@ -181,7 +180,7 @@ impl Overflow {
         // The destination may already have the last changes of the direct stream, which the journal still lacks. The
         // source sends them again, so wait until the journal has them. The request for the head makes the source report
         // its position to the stream.
-        if !hub.reached().covers_what_goes_on(&own) {
+        if !hub.reached().covers_open_partitions(&own) {
             self.relay.source.head().await?;
             hub.reach(&own).await?;
         }
@@ -200,8 +199,7 @@ impl Overflow {
         Ok(())
     }
 
-    /// Pins the source for a stream that begins anew. Deletes the journal, because such a stream needs nothing from
-    /// before.
+    /// Pins the source for a stream that starts over. Deletes the journal, because the stream needs no earlier changes.
     async fn pin(self: &Arc<Self>, again: bool) -> Result<Checkpoint> {
         let mut mode = self.mode.lock().await;
         self.end_direct();
@@ -209,21 +207,21 @@ impl Overflow {
         self.drop_journal().await?;
         *mode = Mode::Direct;
         let pin = self.relay.source_pin(again).await?;
-        *lock(&self.place) = Some(pin.tail());
+        *lock(&self.checkpoint) = Some(pin.tail());
         self.watch();
         Ok(pin)
     }
 
-    /// Switches from the direct stream to the journal if the source is strained. While the journal is in use, restarts
-    /// a capture that has failed, even if no pipeline asks for a stream.
+    /// Switches to the journal if the source retains too much history. While the journal is in use, restarts a capture
+    /// that has failed, even if no pipeline asks for a stream.
     async fn look(&self) -> Result<()> {
         let mut mode = self.mode.lock().await;
-        let Some(place) = lock(&self.place).clone() else { return Ok(()) };
+        let Some(checkpoint) = lock(&self.checkpoint).clone() else { return Ok(()) };
         if *mode == Mode::Direct && self.relay.source.strained() {
             self.take_over(&mut mode);
         }
         if *mode == Mode::Journaled && self.relay.current().await.is_none() {
-            self.relay.ensure(Requester::Absent(&self.name, &place)).await?.sink(&self.name, &place);
+            self.relay.ensure(Requester::Absent(&self.name, &checkpoint)).await?.sink(&self.name, &checkpoint);
         }
         Ok(())
     }
@@ -237,8 +235,8 @@ impl Drop for Overflow {
     }
 }
 
-async fn look_on(source: Weak<Overflow>) {
-    let (mut wait, mut told) = (0, String::new());
+async fn watch_source(source: Weak<Overflow>) {
+    let (mut wait, mut last_logged) = (0, String::new());
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let Some(source) = source.upgrade() else { return };
@@ -247,24 +245,24 @@ async fn look_on(source: Weak<Overflow>) {
             continue;
         }
         match source.look().await {
-            Ok(()) => told.clear(),
+            Ok(()) => last_logged.clear(),
             Err(error) => {
                 wait = AGAIN_EVERY;
                 let text = error.to_string();
-                if text != told {
+                if text != last_logged {
                     tracing::warn!(
                         stream = source.name,
                         %error,
                         "could not read the source into the journal; retrying every few seconds"
                     );
-                    told = text;
+                    last_logged = text;
                 }
             }
         }
     }
 }
 
-/// A direct stream, which can be taken away from the pipeline that follows it.
+/// Holds a direct stream of the source, so that [`Overflow`] can close it while a pipeline reads it.
 struct Cell {
     tail: Mutex<Option<Box<dyn Tail>>>,
     over: watch::Sender<bool>,
@@ -282,7 +280,7 @@ impl Cell {
     }
 }
 
-/// A direct stream while a call uses it. When the call is over, the stream goes back to its cell.
+/// A guard that borrows the direct stream from its [`Cell`] for one call, and puts it back on drop.
 struct InUse<'c> {
     cell: &'c Cell,
     tail: Option<Box<dyn Tail>>,
@@ -339,7 +337,7 @@ impl Tail for Direct {
             // If the stream was taken away, do nothing: the relay has started at the position that an earlier call
             // saved.
             let Ok(mut used) = InUse::take(&self.cell) else { return Ok(()) };
-            *lock(&self.source.place) = Some(upto.tail());
+            *lock(&self.source.checkpoint) = Some(upto.tail());
             used.tail().release(upto).await
         })
     }

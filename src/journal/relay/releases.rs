@@ -18,7 +18,7 @@ pub enum Ack {
     Journal,
 }
 
-/// What the journal and each destination have.
+/// Tracks the checkpoint of each destination, to compute how much history the source may discard.
 #[derive(Debug)]
 pub struct Releases {
     ack: Ack,
@@ -29,7 +29,7 @@ pub struct Releases {
 }
 
 impl Releases {
-    /// Creates the state before any of the destinations `sinks` has reported.
+    /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
     pub fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
         let sinks = sinks.into_iter().map(|name| (name.to_owned(), None)).collect();
         Self { ack, sinks, strained: false }

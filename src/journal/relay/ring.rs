@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use crate::model::Batch;
 
-/// What the ring has under a number.
+/// The result of looking up a batch by its number.
 #[derive(Debug)]
 pub enum Slot {
-    /// The batch.
+    /// The ring holds the batch.
     Here(Arc<Batch>),
     /// The ring has dropped the batch; the journal has it.
     Gone,
@@ -70,7 +70,7 @@ impl Ring {
         }
     }
 
-    /// Returns what the ring has under `number`.
+    /// Looks up the batch `number`.
     pub fn get(&self, number: u64) -> Slot {
         let Some(at) = number.checked_sub(self.first) else { return Slot::Gone };
         let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));

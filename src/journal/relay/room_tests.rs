@@ -8,7 +8,7 @@ use super::snapshot_tests::{fixed, notes, whole};
 use super::tests::{Numbers, at, pool, stream, take, until, wanted};
 use super::*;
 use crate::journal::faulty::Faulty;
-use crate::journal::{Cursor, Outrun};
+use crate::journal::{Cursor, Eviction};
 use crate::model::Position;
 use crate::store::Store;
 
@@ -33,7 +33,7 @@ fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<
 /// Creates a relay that keeps everything forever if the disk has room. Each batch has a segment of its own.
 fn relay(source: &Numbers, disk: &Faulty, names: &[&str], store: Option<Arc<dyn Store>>) -> Arc<Relay> {
     let wanted = Wanted {
-        retention: Retention { bytes: u64::MAX, age: Micros::MAX, outrun: Outrun::All },
+        retention: Retention { bytes: u64::MAX, age: Micros::MAX, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
         snapshots: store.map(|store| Snapshots { store, every: Duration::from_secs(3600) }),
         ..wanted(disk, Ack::Sink, names)

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use tokio::sync::oneshot;
 
+use super::appender::{Request, Step};
 use super::hub::Hub;
-use super::scribe::{Order, Step};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Micros, PartitionId, Position, Steps};
 use crate::pool::Pool;
@@ -30,27 +30,27 @@ use crate::store::Store;
 const PAGE_BYTES: usize = 256 << 10;
 /// LIMIT: shortest and longest pause after a snapshot that failed.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
-/// LIMIT: how many attempts follow each other without a pause if changes at the source make each snapshot useless.
+/// LIMIT: attempts without a pause, if changes at the source keep invalidating the snapshot.
 const AT_ONCE: u32 = 5;
 /// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the clock may be changed.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Settings of the journal's snapshots.
 pub struct Snapshots {
-    /// The current state of everything that the stream follows.
+    /// The source's store, from which a snapshot reads the rows.
     pub store: Arc<dyn Store>,
     /// How old the newest snapshot may become.
     pub every: Duration,
 }
 
 /// Takes snapshots while a capture runs.
-pub(super) struct Taker {
+pub(super) struct Snapshotter {
     pub(super) name: String,
     pub(super) source: Arc<dyn Source>,
     pub(super) store: Arc<dyn Store>,
     pub(super) every: Micros,
     pub(super) hub: Arc<Hub>,
-    pub(super) orders: Sender<Order>,
+    pub(super) requests: Sender<Request>,
     pub(super) now: fn() -> Micros,
 }
 
@@ -70,16 +70,16 @@ enum Read {
 }
 
 /// Takes snapshots until the capture ends.
-pub(super) async fn run(taker: Taker) {
+pub(super) async fn run(snapshotter: Snapshotter) {
     tokio::select! {
         biased;
-        () = taker.hub.over() => {}
-        () = taker.keep() => {}
-        () = taker.watch() => {}
+        () = snapshotter.hub.wait_for_end() => {}
+        () = snapshotter.keep() => {}
+        () = snapshotter.watch() => {}
     }
 }
 
-impl Taker {
+impl Snapshotter {
     /// Takes a snapshot whenever the newest one is too old.
     async fn keep(&self) {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
@@ -109,21 +109,21 @@ impl Taker {
         }
     }
 
-    /// Warns once when there has been no new snapshot for two periods.
+    /// Warns once if there has been no new snapshot for twice `snapshot_every`.
     async fn watch(&self) {
-        let (begun, mut told) = ((self.now)(), false);
+        let (begun, mut warned) = ((self.now)(), false);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let last = self.hub.snapshot().map_or(begun, |snapshot| snapshot.ended_at);
             let stale = (self.now)().saturating_sub(last) > self.every.saturating_mul(2);
-            if stale && !told {
+            if stale && !warned {
                 tracing::warn!(
                     source = self.name,
                     "the journal has had no new snapshot for twice `snapshot_every`; you can still restore any moment \
                      since the last one, but that takes longer"
                 );
             }
-            told = stale;
+            warned = stale;
         }
     }
 
@@ -155,10 +155,10 @@ impl Taker {
 
     async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Read> {
         let head = self.source.head().await?;
-        self.hub.look_out();
+        self.hub.start_tracking();
         let snapshot = self.ask(Step::Begin(head, needs)).await?;
         let read = self.read(snapshot, taken).await;
-        self.hub.look_away();
+        self.hub.stop_tracking();
         match &read {
             Ok(Read::Whole(head)) => self.ask(Step::End(snapshot, head.clone(), true)).await?,
             // If this step cannot be written, the unfinished snapshot does no harm.
@@ -167,8 +167,8 @@ impl Taker {
         read
     }
 
-    /// Reads all tables and sends their pages to the journal. Returns the head at which the snapshot is consistent, and
-    /// which the journal has reached.
+    /// Reads all tables and sends their pages to the journal. Returns the head at which the snapshot is consistent,
+    /// after the journal has reached that head.
     async fn read(&self, snapshot: u64, taken: &mut Taken) -> Result<Read> {
         const MOVED: &str = "the keys of some rows changed during the snapshot";
         // Make the store show everything up to this head. That includes all that the journal held when the snapshot
@@ -214,7 +214,7 @@ impl Taker {
                 // Name a table even if it has no rows, so that a restore creates it.
                 batch.table(&range.table);
                 after = batch.upto().clone();
-                if !range.table.goes_along() {
+                if !range.table.is_pseudo() {
                     taken.rows += batch.len() as u64;
                     taken.bytes += batch.bytes() as u64;
                 }
@@ -227,7 +227,7 @@ impl Taker {
     async fn ask(&self, step: Step) -> Result<u64> {
         let gone = || Error::transient("take a snapshot: the journal's writer has stopped");
         let (answer, answered) = oneshot::channel();
-        self.orders.send(Order::Step(step, answer)).map_err(|_| gone())?;
+        self.requests.send(Request::Step(step, answer)).map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
     }
 }

@@ -8,7 +8,7 @@ use super::tests::{LONG, Numbers, at, number, partition, pool, stream, take, unt
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::journal::tests::{place, put};
-use crate::journal::{Given, Note, Outrun, Reader, snapshots};
+use crate::journal::{Eviction, Given, Note, Reader, snapshots};
 use crate::model::{Batch, Position, Table};
 use crate::store::{Range, Store};
 
@@ -377,7 +377,7 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     let snapshots =
         Some(Snapshots { store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))), every: HOUR });
-    let retention = Retention { bytes: 5000, age: 1_000_000, outrun: Outrun::All };
+    let retention = Retention { bytes: 5000, age: 1_000_000, outrun: Eviction::All };
     let wanted = Wanted { snapshots, retention, ..wanted(&disk, Ack::Sink, &["a"]) };
     // An absent destination needs most of the room that the journal may use.
     crate::journal::Cursor::new("a", 1, 1).write(&disk).unwrap();
@@ -408,7 +408,7 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
     let wanted = Wanted {
         snapshots: Some(Snapshots { store, every: HOUR }),
         now: || NOW.load(SeqCst),
-        retention: Retention { bytes: u64::MAX, age: PERIOD + PERIOD / 2, outrun: Outrun::All },
+        retention: Retention { bytes: u64::MAX, age: PERIOD + PERIOD / 2, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
         ..wanted(&disk, Ack::Sink, &["a"])
     };

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::journal::faulty::Faulty;
-use crate::journal::{Cursor, Outrun};
+use crate::journal::{Cursor, Eviction};
 use crate::model::{Batch, Op, PartitionId, Position, Steps, Table};
 
 /// A source of numbered transactions: number `n` puts `value-n` under the key `n % 7` of one partition.
@@ -169,7 +169,7 @@ pub(super) fn wanted(disk: &Faulty, ack: Ack, names: &[&str]) -> Wanted {
         disk: Box::new(move || Ok(Arc::clone(&disk))),
         options: Box::new(|| Options::new("numbers")),
         keys: Keys::default(),
-        retention: Retention { bytes: u64::MAX, age: 1_000_000, outrun: Outrun::All },
+        retention: Retention { bytes: u64::MAX, age: 1_000_000, outrun: Eviction::All },
         snapshots: None,
         now: || 1,
     }
@@ -449,14 +449,14 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     a.keep(&pin).await.unwrap();
     assert!(Cursor::of(&disk, "a").unwrap().is_some(), "from now on, the journal keeps data for it, even after a kill");
     source.with(|state| state.failing = true);
-    let hub = relay.begun().clone().unwrap();
+    let hub = relay.last_hub().clone().unwrap();
     until("the capture has ended", || hub.has_ended()).await;
     source.write(5);
     source.with(|state| state.failing = false);
     until("the journal has the changes written meanwhile", || source.with(|state| state.released == 5)).await;
     take(a.tail(&pin, &pool()).await.unwrap().as_mut(), 0, 5).await;
     source.with(|state| state.failing = true);
-    let hub = relay.begun().clone().unwrap();
+    let hub = relay.last_hub().clone().unwrap();
     until("the capture has ended", || hub.has_ended()).await;
     relay.stop().await.unwrap();
     let opened = source.with(|state| {

@@ -1,7 +1,7 @@
 //! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
 //!
 //! An edit keeps the number of changes, their order and the marks, and so every position. A change that is left out
-//! keeps its place but has no effect. In a scan, whose positions are keys and not counts, such changes can also be
+//! keeps its index but has no effect. In a scan, whose positions are keys and not counts, such changes can also be
 //! removed. Bytes that were left out or replaced are removed from the arena, too.
 
 use super::{Batch, Op, Row, Span, Steps};
@@ -12,7 +12,7 @@ use crate::error::Result;
 pub enum Edit {
     /// Keeps the change as it is.
     Keep,
-    /// Replaces the parts of the change that the draft has.
+    /// Replaces those parts of the change that are set in the [`Draft`].
     Draft,
     /// Turns the change into the removal of its key, or of the draft's key if it has one.
     Remove,
@@ -35,7 +35,7 @@ impl Draft {
         self.key = Some(Span::append(&mut self.arena, key));
     }
 
-    /// Sets the new key of the change's older image.
+    /// Sets [`Row::from`], the key that the row had before the change.
     pub fn from(&mut self, from: &[u8]) {
         self.from = Some(Span::append(&mut self.arena, from));
     }
@@ -89,11 +89,11 @@ impl Batch {
         Ok(())
     }
 
-    /// Removes the changes that were left out, and counts them. Returns how many of them came after the last change
-    /// that stays. Only for rows of a scan, whose positions are not counts.
+    /// Removes the left-out changes, and adds them to [`Batch::forgotten`]. Returns how many of them came after the
+    /// last remaining change. Only for rows of a scan, whose positions are keys and not counts.
     pub fn forget_left_out(&mut self) -> u64 {
         let marks = &mut self.buffers.marks;
-        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "a change that positions count must not be removed");
+        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "changes must stay if positions are counts");
         let before = self.buffers.changes.len();
         let (mut kept, mut behind) = (0, 0);
         let mut of_mark = marks.iter_mut().peekable();

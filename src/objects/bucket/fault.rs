@@ -1,12 +1,12 @@
-//! Translates the errors of a bucket into ours.
+//! Translates the errors of a bucket into driftless' [`Error`].
 //!
-//! The answer to a wrong signature repeats the request, with its session token. So our errors show only the HTTP status
-//! and the code of an answer.
+//! The response to a wrong signature quotes the request, including its session token. So errors show only the HTTP
+//! status and the error code of a response.
 
 use crate::aws::fault::{behind, chain};
 use crate::error::{Error, Fault};
 
-/// The code of an error that says that the bucket does not exist.
+/// The error code for a bucket that does not exist.
 pub(super) const NO_BUCKET: &str = "NoSuchBucket";
 
 /// The text before the HTTP status in an error of `object_store`, which has no public type for it.
@@ -21,12 +21,12 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
     let status = cause.split_once(STATUS).and_then(|(_, rest)| rest.get(..3)?.parse().ok());
     match status {
         None if !cause.contains('<') => Error::transient(format!("{attempt}: {cause}")),
-        status => answered(attempt, status.unwrap_or(200), &cause),
+        status => from_response(attempt, status.unwrap_or(200), &cause),
     }
 }
 
-/// Translates an answer with the HTTP `status` and this `body`.
-pub(super) fn answered(attempt: &str, status: u16, body: &str) -> Error {
+/// Translates an HTTP error response.
+pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
     let code = code.filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     let (fault, what) = match (status, code.unwrap_or_default()) {

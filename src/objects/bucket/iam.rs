@@ -1,4 +1,4 @@
-//! Writes AWS policies for a bucket, and the rule with which S3 itself replicates it. Pure.
+//! Generates the IAM policies for a bucket, and the rule for S3's own replication. Pure.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::aws::partition;
 use crate::model::Finding;
 use crate::objects::settings::{Place, S3, Settings};
 
-/// Who uses a bucket.
+/// The program that needs access to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
     /// driftless, at the source.

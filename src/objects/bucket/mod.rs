@@ -30,7 +30,7 @@ use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
 
 /// LIMIT: how long a request may take. A part of 8 MiB then needs 70 KiB a second.
-const PATIENCE: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that driftless needs of a client of `object_store`.
 trait Client: ObjectStore + MultipartStore + PaginatedListStore {}
@@ -51,8 +51,8 @@ pub struct Bucket {
 }
 
 fn options() -> ClientOptions {
-    // The settings have refused addresses of other machines without TLS.
-    ClientOptions::new().with_timeout(PATIENCE).with_allow_http(true)
+    // Allow plain HTTP: the settings accept it only for loopback addresses, or with `insecure=true`.
+    ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(true)
 }
 
 /// LIMIT: retries of one request, which take some seconds. After that the pass fails, and the status shows the error.
@@ -72,7 +72,7 @@ impl Bucket {
     }
 
     async fn connect(&self) -> Result<Clients> {
-        // The library's text may quote a file with a private key.
+        // Drop the library's error, because it may quote a file with a private key.
         let unusable = |_| Error::config(format!("open {}: its credentials cannot be read; check them", self.settings));
         let client: Arc<dyn Client> = match &self.settings.place {
             Place::S3(bucket) => return s3::connect(bucket).await,
@@ -106,7 +106,7 @@ impl Bucket {
     }
 
     /// Sends a request about the object `name`. An error says that `verb` failed for it.
-    async fn ask<'a, T, F>(&'a self, verb: &str, name: &str, request: impl FnOnce(&'a Clients, Path) -> F) -> Result<T>
+    async fn send<'a, T, F>(&'a self, verb: &str, name: &str, request: impl FnOnce(&'a Clients, Path) -> F) -> Result<T>
     where
         F: Future<Output = object_store::Result<T>>,
     {
@@ -143,7 +143,7 @@ impl Bucket {
     }
 }
 
-/// Turns the refusal to replace an object into `false`.
+/// Returns true if the request created the object, and false if the object already existed.
 fn is_created<T>(answer: object_store::Result<T>) -> object_store::Result<bool> {
     match answer {
         Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => Ok(false),
@@ -179,37 +179,40 @@ impl Objects for Bucket {
             let get = |clients: &'a Clients, path| async move {
                 clients.client.get_opts(&path, options).await?.bytes().await
             };
-            let bytes = self.ask("read", &object.name, get).await?;
+            let bytes = self.send("read", &object.name, get).await?;
             if bytes.len() as u64 != length {
-                return Err(Error::transient(format!("read {}/{}: the answer is cut", self.settings, object.name)));
+                return Err(Error::transient(format!(
+                    "read {}/{}: the response is truncated",
+                    self.settings, object.name
+                )));
             }
             Ok(bytes)
         })
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool> {
-        Box::pin(self.ask("create", name, |clients, path| async move {
+        Box::pin(self.send("create", name, |clients, path| async move {
             is_created(clients.client.put_opts(&path, bytes.into(), PutMode::Create.into()).await)
         }))
     }
 
     fn begin<'a>(&'a self, name: &'a str) -> Fut<'a, String> {
-        Box::pin(self.ask("create", name, |clients, path| async move { clients.client.create_multipart(&path).await }))
+        Box::pin(self.send("create", name, |clients, path| async move { clients.client.create_multipart(&path).await }))
     }
 
     fn put_part<'a>(&'a self, upload: &'a Upload, index: usize, _: u64, bytes: Bytes) -> Fut<'a, String> {
-        Box::pin(self.ask("write a part of", &upload.name, move |clients, path| async move {
+        Box::pin(self.send("write a part of", &upload.name, move |clients, path| async move {
             Ok(clients.client.put_part(&path, &upload.id, index, bytes.into()).await?.content_id)
         }))
     }
 
     fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool> {
         let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
-        Box::pin(self.ask("create", &upload.name, move |clients, path| async move {
+        Box::pin(self.send("create", &upload.name, move |clients, path| async move {
             if let Some(s3) = &clients.s3 {
                 return is_created(s3.create_only.complete_multipart(&path, &upload.id, parts).await);
             }
-            // The other clients cannot put a condition on this request.
+            // For GCS and Azure this request cannot be conditional, so first check that the object is absent.
             match clients.client.head(&path).await {
                 Err(object_store::Error::NotFound { .. }) => {}
                 found => return found.map(|_| false),
@@ -219,7 +222,7 @@ impl Objects for Bucket {
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
-        Box::pin(self.ask("remove the parts of", &upload.name, move |clients, path| async move {
+        Box::pin(self.send("remove the parts of", &upload.name, move |clients, path| async move {
             clients.client.abort_multipart(&path, &upload.id).await
         }))
     }
@@ -230,7 +233,7 @@ impl Objects for Bucket {
     }
 
     fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        Box::pin(self.ask("remove", name, |clients, path| async move { clients.client.delete(&path).await }))
+        Box::pin(self.send("remove", name, |clients, path| async move { clients.client.delete(&path).await }))
     }
 
     fn exists(&self) -> Fut<'_, bool> {

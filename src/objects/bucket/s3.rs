@@ -18,7 +18,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::fault::{answered, translated};
+use super::fault::{from_response, translated};
 use super::{Clients, options, retries};
 use crate::aws::fault::of_credentials;
 use crate::aws::{self, Account};
@@ -30,8 +30,8 @@ use crate::objects::store::Object;
 
 /// The characters that a signed query must escape.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-/// LIMIT: how long credentials are used before they are loaded again. Temporary ones last at least a quarter of an hour.
-const FRESH: Duration = Duration::from_secs(60);
+/// LIMIT: how long credentials are used before they are loaded again. Temporary credentials last at least 15 minutes.
+const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
 /// The id of a version that was written while the bucket kept no versions.
 const UNVERSIONED: &str = "null";
 
@@ -108,13 +108,14 @@ impl CredentialProvider for Credentials {
             return Ok(Arc::clone(credential));
         }
         let failed = |error: Error| object_store::Error::Generic { store: "S3", source: error.into() };
-        let new = tokio::time::timeout(FRESH, self.provider.provide_credentials()).await;
+        let new = tokio::time::timeout(CREDENTIALS_TTL, self.provider.provide_credentials()).await;
         let new = new.map_err(|_| failed(Error::transient("load credentials: their provider does not answer")))?;
-        let new = new.map_err(|error| failed(of_credentials("load credentials", "there are none now", &error)))?;
-        let until = new.expiry().and_then(|expiry| expiry.checked_sub(5 * FRESH)).unwrap_or(now + FRESH);
+        let new = new.map_err(|error| failed(of_credentials("load credentials", "none are available now", &error)))?;
+        let until =
+            new.expiry().and_then(|expiry| expiry.checked_sub(5 * CREDENTIALS_TTL)).unwrap_or(now + CREDENTIALS_TTL);
         let (key_id, secret_key) = (new.access_key_id().to_owned(), new.secret_access_key().to_owned());
         let credential = Arc::new(AwsCredential { key_id, secret_key, token: new.session_token().map(str::to_owned) });
-        Ok(Arc::clone(&loaded.insert((credential, until.max(now + FRESH / 10))).0))
+        Ok(Arc::clone(&loaded.insert((credential, until.max(now + CREDENTIALS_TTL / 10))).0))
     }
 }
 
@@ -140,17 +141,17 @@ struct Version {
     storage_class: String,
 }
 
-/// Returns the oldest version of each key that has no further versions on the next page. `open` holds the last key of
-/// the page before, and then that of this page. Pure.
-fn oldest(versions: Vec<Version>, open: &mut Option<Object>) -> Vec<Object> {
+/// Returns the oldest version of each key in a page. The last key may have older versions on the next page, so it waits
+/// in `pending` for the next call. Pure.
+fn oldest(versions: Vec<Version>, pending: &mut Option<Object>) -> Vec<Object> {
     let mut objects = Vec::new();
     for Version { key, version_id, is_latest, tag, size, storage_class } in versions {
-        let later = open.take_if(|later| later.name == key);
+        let later = pending.take_if(|later| later.name == key);
         let has_later_versions = later.is_some_and(|later| later.has_later_versions || later.tag != tag);
         let is_only = is_latest && [UNVERSIONED, ""].contains(&version_id.as_str());
         let is_unreadable = ["GLACIER", "DEEP_ARCHIVE"].contains(&storage_class.as_str());
         let version = (!is_only).then_some(version_id);
-        objects.extend(open.replace(Object { name: key, size, tag, version, has_later_versions, is_unreadable }));
+        objects.extend(pending.replace(Object { name: key, size, tag, version, has_later_versions, is_unreadable }));
     }
     objects
 }
@@ -160,10 +161,11 @@ impl Requests {
     async fn send(&self, attempt: &str, method: Method, query: &[(&str, &str)], body: &str) -> Result<String> {
         let query = query.iter().map(|(key, value)| format!("{key}={}", utf8_percent_encode(value, ESCAPED)));
         let uri = format!("{}?{}", self.url, query.collect::<Vec<_>>().join("&"));
-        let (mut backoff, begun) = (Backoff::new(Duration::from_millis(100), FRESH), tokio::time::Instant::now());
+        let (mut backoff, begun) =
+            (Backoff::new(Duration::from_millis(100), CREDENTIALS_TTL), tokio::time::Instant::now());
         for _ in 0..retries().max_retries {
             match self.send_once(attempt, &method, uri.trim_end_matches('?'), body).await {
-                Err(error) if error.fault().passes() && begun.elapsed() < retries().retry_timeout => {
+                Err(error) if error.fault().is_transient() && begun.elapsed() < retries().retry_timeout => {
                     backoff.wait().await
                 }
                 answer => return answer,
@@ -191,7 +193,7 @@ impl Requests {
         let answer = self.http.execute(request).await.map_err(silent)?;
         let status = answer.status();
         let text = String::from_utf8_lossy(&answer.into_body().bytes().await.map_err(silent)?).into_owned();
-        if status.is_success() { Ok(text) } else { Err(answered(attempt, status.as_u16(), &text)) }
+        if status.is_success() { Ok(text) } else { Err(from_response(attempt, status.as_u16(), &text)) }
     }
 
     /// Lists the oldest version of each key that begins with `prefix` and comes after `after`. A delete marker does not
@@ -206,7 +208,7 @@ impl Requests {
         let next = move |state: Option<(String, String, Option<Object>)>| {
             let (attempt, prefix) = (attempt.clone(), prefix.clone());
             async move {
-                let Some((key, version, mut open)) = state else { return Ok(None) };
+                let Some((key, version, mut pending)) = state else { return Ok(None) };
                 let delimiter = if is_flat { "/" } else { "" };
                 let query = [
                     ("delimiter", delimiter),
@@ -223,11 +225,13 @@ impl Requests {
                     .is_truncated
                     .is_none_or(|is_truncated| is_truncated && (next.0.is_empty() || next == (key, version)))
                 {
-                    return Err(Error::transient(format!("{attempt}: the answer is no list of versions; check `uri`")));
+                    return Err(Error::transient(format!(
+                        "{attempt}: the response is not a version list; check `uri`"
+                    )));
                 }
-                let mut objects = oldest(page.version, &mut open);
-                let more = (page.is_truncated == Some(true)).then(|| (next.0, next.1, open.take()));
-                objects.extend(open);
+                let mut objects = oldest(page.version, &mut pending);
+                let more = (page.is_truncated == Some(true)).then(|| (next.0, next.1, pending.take()));
+                objects.extend(pending);
                 Ok(Some((stream::iter(objects).map(Ok), more)))
             }
         };
@@ -238,7 +242,7 @@ impl Requests {
     pub(super) async fn create_bucket(&self, name: &str) -> Result<()> {
         const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
         let attempt = format!("create the bucket of {name}");
-        // S3 refuses the name of its first region here.
+        // S3 refuses `us-east-1` as a location constraint.
         let location = match self.region.as_str() {
             "us-east-1" => String::new(),
             region => format!(
@@ -247,7 +251,7 @@ impl Requests {
             ),
         };
         match self.send(&attempt, Method::PUT, &[], &location).await {
-            // Another pipeline has the same bucket.
+            // Another pipeline with the same bucket has created it.
             Err(error) if error.code() == Some("BucketAlreadyOwnedByYou") => {}
             created => drop(created?),
         }
@@ -258,7 +262,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Returns a warning if the bucket keeps no versions. Returns `None` if a policy forbids the question.
+    /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.
     pub(super) async fn unversioned(&self) -> Option<Finding> {
         let answer = self.send("read the versioning", Method::GET, &[("versioning", "")], "").await.ok()?;
         let bucket = &self.bucket;
@@ -282,13 +286,13 @@ mod tests {
         };
         let marker = "<DeleteMarker><Key>b</Key></DeleteMarker>".to_owned();
         let pages = [[version("a", "1"), marker, version("b", "3")].concat(), version("b", "2") + &version("c", "4")];
-        let (mut open, mut objects) = (None, Vec::new());
+        let (mut pending, mut objects) = (None, Vec::new());
         for page in pages {
             let page: Page =
                 quick_xml::de::from_str(&format!("<ListVersionsResult>{page}</ListVersionsResult>")).unwrap();
-            objects.extend(oldest(page.version, &mut open));
+            objects.extend(oldest(page.version, &mut pending));
         }
-        objects.extend(open);
+        objects.extend(pending);
         let found: Vec<_> = objects.iter().map(|one| (&*one.name, &*one.tag, one.has_later_versions)).collect();
         assert_eq!(found, [("a", "\"1\"", false), ("b", "\"2\"", true), ("c", "\"4\"", false)]);
     }

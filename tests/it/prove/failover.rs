@@ -1,5 +1,5 @@
-//! The source is killed while its writers are at full speed, and the copy is promoted. Then the lost store returns as the
-//! copy, and so on, for each pair of stores.
+//! The source is killed while its writers are at full speed, and the copy is promoted. Then the lost store returns as
+//! the copy, and so on, for each pair of stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -220,8 +220,8 @@ impl<'a> Direction<'a> {
         Round { seconds, at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0), checked: due.len() }
     }
 
-    /// Freezes the running process. Inside a transaction of SQLite it would lock every program out of the file, until an
-    /// operator kills it. So for SQLite this chooses a moment between two transactions.
+    /// Freezes the running process. Inside a transaction of SQLite it would lock every program out of the file, until
+    /// an operator kills it. So for SQLite this chooses a moment between two transactions.
     fn freeze(&self, running: &Running) {
         self.site.wait("the process sleeps", PATIENCE, || {
             running.freeze();

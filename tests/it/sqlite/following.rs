@@ -152,10 +152,10 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
 
 /// The same checkpoint, as if its last event were this much older. The end of the log was seen just now.
 fn aged(at: &Checkpoint, minutes: i128) -> Checkpoint {
-    use driftless::backends::sqlite::log::Place;
+    use driftless::backends::sqlite::log::LogPosition;
     at.iter()
         .map(|(partition, position)| {
-            let mut place = Place::parse(position.boundary().unwrap()).unwrap();
+            let mut place = LogPosition::parse(position.boundary().unwrap()).unwrap();
             place.created -= minutes * 60_000_000_000;
             (partition.clone(), Position::at(place.text()))
         })

@@ -1,7 +1,7 @@
 //! Calls the service to read a table's stream, and decides what each error means for the reader.
 //!
 //! All programs of an account together may call DescribeStream ten times a second, so this module pauses between its
-//! calls. It retries transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::pace`]
+//! calls. It retries transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`]
 //! decides when to try again. The service decides by its own clock which records it deletes, so this module reads that
 //! clock from the answers.
 
@@ -14,10 +14,10 @@ use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescriptio
 use tokio::time::{Instant, sleep_until};
 
 use super::lineage::Listed;
-use super::place::Place;
+use super::offset::Offset;
 use super::{breaks, lenient};
-use crate::backends::dynamodb::clock::{Clock, here};
-use crate::backends::dynamodb::connect::{Access, passes};
+use crate::backends::dynamodb::clock::{Clock, local_time};
+use crate::backends::dynamodb::connect::{Access, is_transient};
 use crate::backends::dynamodb::fault::{Cause, cause};
 use crate::backoff::Backoff;
 use crate::error::{Error, Fault, Result};
@@ -48,7 +48,7 @@ pub struct Listing {
     pub asked: Instant,
     /// The service's time when it began to answer, in seconds since the Unix epoch.
     pub second: i64,
-    /// Whether the stream records changes. While the service is turning it on, it does not yet.
+    /// Whether the stream records changes. False while DynamoDB is still turning it on.
     pub is_on: bool,
 }
 
@@ -65,21 +65,21 @@ pub struct Page {
 
 /// Why a request for a page or for an iterator failed.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum ReadError {
     /// The iterator is too old. Request another one at the last position.
     Expired,
     /// The service no longer has the records after the position.
     Lost(Error),
     /// The service throttles the request.
-    Slow,
+    Throttled,
     /// A transient error.
-    Away(Error),
+    Transient(Error),
     /// A permanent error.
-    Wrong(Error),
+    Permanent(Error),
 }
 
 impl Streams {
-    /// Prepares the calls for the stream of a table. Sends no request.
+    /// Creates a client for the stream of a table. Sends no request.
     pub fn new(access: &Access) -> Self {
         Self { access: access.clone(), next: Arc::new(Mutex::new(Instant::now())) }
     }
@@ -111,11 +111,11 @@ impl Streams {
             }
             after = page.last_evaluated_shard_id.filter(|_| !breaks("every_page_of_a_listing"));
             if after.is_none() {
-                let second = second.unwrap_or_else(here);
+                let second = second.unwrap_or_else(local_time);
                 return Ok(Listing { shards, asked, second, is_on });
             }
         }
-        Err(Error::transient("list the shards of the table's stream: the list does not end"))
+        Err(Error::transient("list the shards of the table's stream: DynamoDB keeps sending more pages"))
     }
 
     async fn describe(&self, stream: &str, after: Option<String>) -> Result<(StreamDescription, Option<i64>)> {
@@ -126,20 +126,20 @@ impl Streams {
         loop {
             self.turn().await;
             let (clock, asked) = (Clock::default(), Instant::now());
-            let question = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
-            let answer = question.customize().interceptor(clock.clone()).send().await;
-            let answer = answer.map_err(|error| self.told(ATTEMPT, &error));
-            let is_in_vain = self.access.is_in_vain(asked, matches!(answer, Err(Trouble::Away(_))));
+            let request = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
+            let answer = request.customize().interceptor(clock.clone()).send().await;
+            let answer = answer.map_err(|error| self.translate(ATTEMPT, &error));
+            let should_give_up = self.access.should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
             left -= 1;
             match answer {
                 Ok(answer) => {
                     let empty = || Error::corrupt(format!("{ATTEMPT}: the answer is empty"));
                     return Ok((answer.stream_description.ok_or_else(empty)?, clock.second()));
                 }
-                Err(Trouble::Slow | Trouble::Away(_)) if left > 0 && !is_in_vain => {
+                Err(ReadError::Throttled | ReadError::Transient(_)) if left > 0 && !should_give_up => {
                     backoff.wait().await;
                 }
-                Err(trouble) => return Err(trouble.error(ATTEMPT)),
+                Err(failure) => return Err(failure.error(ATTEMPT)),
             }
         }
     }
@@ -155,34 +155,34 @@ impl Streams {
         sleep_until(at).await;
     }
 
-    /// Returns an iterator after `place`. If `place` is after a record, the iterator proves that the service still has
-    /// all later records. Retries while the service is away or throttles.
+    /// Returns an iterator that starts after `offset`, and retries transient errors. If `offset` names a record,
+    /// success proves that DynamoDB still has all later records.
     ///
     /// # Errors
     /// PositionLost if the records after the position are gone.
-    pub async fn prove(&self, stream: &str, shard: &str, place: &Place) -> Result<String> {
+    pub async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
         let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
         for left in (0..TRIES).rev() {
-            match self.iterator(stream, shard, place).await {
+            match self.iterator(stream, shard, offset).await {
                 Ok(iterator) => return Ok(iterator),
-                Err(Trouble::Slow | Trouble::Away(_) | Trouble::Expired) if left > 0 => {
+                Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired) if left > 0 => {
                     backoff.wait().await;
                 }
-                Err(trouble) => return Err(trouble.error("start to read a shard")),
+                Err(failure) => return Err(failure.error("start to read a shard")),
             }
         }
         Err(Error::bug("start to read a shard: no attempt was made"))
     }
 
-    /// Returns an iterator after `place`. Does not retry.
+    /// Returns an iterator after `offset`. Does not retry.
     ///
     /// # Errors
-    /// See [`Trouble`].
-    pub async fn iterator(&self, stream: &str, shard: &str, place: &Place) -> Result<String, Trouble> {
+    /// See [`ReadError`].
+    pub async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
         let attempt = || format!("start to read shard {shard}");
-        let client = self.client().await.map_err(Trouble::of)?;
+        let client = self.client().await.map_err(ReadError::of)?;
         let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
-        let number = place.number();
+        let number = offset.number();
         let asked = match &number {
             None if breaks("first_record_of_a_child") => asked.shard_iterator_type(ShardIteratorType::Latest),
             Some(_) if breaks("renewed_behind_the_last_record") => asked.shard_iterator_type(ShardIteratorType::Latest),
@@ -192,32 +192,35 @@ impl Streams {
         let answer = match asked.send().await {
             Ok(answer) => answer,
             // The shard does not have this sequence number, so the checkpoint belongs to another stream.
-            Err(error) if cause(&error) == Cause::Misused && number.is_some() => {
-                return Err(Trouble::Lost(lost(&attempt(), "the shard lacks the last record that driftless read")));
+            Err(error) if cause(&error) == Cause::InvalidRequest && number.is_some() => {
+                return Err(ReadError::Lost(lost(&attempt(), "the shard lacks the last record that driftless read")));
             }
             // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
-            Err(error) if cause(&error) == Cause::Missing && place.is_begin() => {
-                return Err(Trouble::Away(Error::transient(format!("{}: DynamoDB does not find it yet", attempt()))));
+            Err(error) if cause(&error) == Cause::Missing && offset.is_begin() => {
+                return Err(ReadError::Transient(Error::transient(format!(
+                    "{}: DynamoDB does not find it yet",
+                    attempt()
+                ))));
             }
-            Err(error) => return Err(self.told(&attempt(), &error)),
+            Err(error) => return Err(self.translate(&attempt(), &error)),
         };
-        let missing = || Trouble::Away(Error::transient(format!("{}: DynamoDB sent no iterator", attempt())));
+        let missing = || ReadError::Transient(Error::transient(format!("{}: DynamoDB sent no iterator", attempt())));
         answer.shard_iterator.ok_or_else(missing)
     }
 
     /// Reads the page at `iterator`, with at most `limit` records.
     ///
     /// # Errors
-    /// See [`Trouble`].
-    pub async fn page(&self, shard: &str, iterator: &str, limit: i32) -> Result<Page, Trouble> {
-        let client = self.client().await.map_err(Trouble::of)?;
+    /// See [`ReadError`].
+    pub async fn page(&self, shard: &str, iterator: &str, limit: i32) -> Result<Page, ReadError> {
+        let client = self.client().await.map_err(ReadError::of)?;
         let clock = Clock::default();
         let asked = client.get_records().shard_iterator(iterator).limit(limit);
         let answer = asked.customize().interceptor(clock.clone()).send().await;
         let answer = answer.or_else(|error| {
             let body =
                 error.raw_response().filter(|answer| answer.status().is_success()).and_then(|raw| raw.body().bytes());
-            body.and_then(lenient::page).ok_or_else(|| self.told(&format!("read shard {shard}"), &error))
+            body.and_then(lenient::page).ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
         })?;
         Ok(Page {
             records: answer.records.unwrap_or_default(),
@@ -227,7 +230,7 @@ impl Streams {
     }
 
     /// Decides what an error means for the reader of a stream.
-    fn told<E, R>(&self, attempt: &str, error: &SdkError<E, R>) -> Trouble
+    fn translate<E, R>(&self, attempt: &str, error: &SdkError<E, R>) -> ReadError
     where
         SdkError<E, R>: std::error::Error,
         E: ProvideErrorMetadata + std::error::Error + 'static,
@@ -235,31 +238,31 @@ impl Streams {
     {
         let attempt = &self.access.at_stream(attempt);
         match (error.code().unwrap_or_default(), cause(error)) {
-            ("ExpiredIteratorException", _) => Trouble::Expired,
+            ("ExpiredIteratorException", _) => ReadError::Expired,
             ("TrimmedDataAccessException", _) => {
-                Trouble::Lost(lost(attempt, "the next records are older than a day, so DynamoDB has deleted them"))
+                ReadError::Lost(lost(attempt, "the next records are older than a day, so DynamoDB has deleted them"))
             }
-            (_, Cause::Missing) => Trouble::Lost(lost(attempt, "the stream or the shard no longer exists")),
-            (_, Cause::Throttled | Cause::Limit) => Trouble::Slow,
-            (_, Cause::Unserved) => Trouble::Wrong(Error::config(format!(
+            (_, Cause::Missing) => ReadError::Lost(lost(attempt, "the stream or the shard no longer exists")),
+            (_, Cause::Throttled | Cause::Limit) => ReadError::Throttled,
+            (_, Cause::Unsupported) => ReadError::Permanent(Error::config(format!(
                 "{attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint` to one that does"
             ))),
-            (_, cause) if passes(cause) => Trouble::Away(self.access.told(attempt, error)),
-            _ => Trouble::Wrong(self.access.told(attempt, error)),
+            (_, cause) if is_transient(cause) => ReadError::Transient(self.access.translate(attempt, error)),
+            _ => ReadError::Permanent(self.access.translate(attempt, error)),
         }
     }
 }
 
-impl Trouble {
+impl ReadError {
     fn of(error: Error) -> Self {
-        if error.fault().passes() { Self::Away(error) } else { Self::Wrong(error) }
+        if error.fault().is_transient() { Self::Transient(error) } else { Self::Permanent(error) }
     }
 
     /// Converts the failure to an error, for a caller that gives up.
     pub fn error(self, attempt: &str) -> Error {
         match self {
-            Self::Lost(error) | Self::Away(error) | Self::Wrong(error) => error,
-            Self::Slow => Error::new(
+            Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
+            Self::Throttled => Error::new(
                 Fault::Throttled(Duration::from_secs(1)),
                 format!("{attempt}: too many programs read the stream; a shard allows two readers"),
             ),
@@ -285,9 +288,13 @@ mod tests {
     fn endpoint_without_streams_is_a_config_error() {
         let said = ErrorMetadata::builder().code("UnknownOperationException").build();
         let error = SdkError::service_error(GetShardIteratorError::generic(said), ());
-        assert_ne!(cause(&error), Cause::Misused, "it must not be `Misused`, which means a lost position");
+        assert_ne!(
+            cause(&error),
+            Cause::InvalidRequest,
+            "it must not be `InvalidRequest`, which means a lost position"
+        );
         let streams = Streams::new(&Access::new(&Options::new("stream", Role::Source, "table")));
-        let Trouble::Wrong(error) = streams.told("list shards", &error) else {
+        let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
             panic!("the error must be `Wrong`, because a retry does not help")
         };
         assert!(error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"), "{error}");

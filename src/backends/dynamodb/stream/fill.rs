@@ -5,7 +5,7 @@ use std::sync::Arc;
 use aws_sdk_dynamodbstreams::types::Record;
 use tokio::sync::mpsc;
 
-use super::place::{self, Place};
+use super::offset::{self, Offset};
 use super::record;
 use crate::backends::dynamodb::layout::Keys;
 use crate::error::{Error, Result};
@@ -26,7 +26,7 @@ impl Filler {
     ///
     /// # Errors
     /// Corrupt for an invalid record. Stopped if the tail is gone.
-    pub(super) async fn records(&self, shard: &str, from: &Place, records: Vec<Record>) -> Result<Place> {
+    pub(super) async fn records(&self, shard: &str, from: &Offset, records: Vec<Record>) -> Result<Offset> {
         let mut at = from.clone();
         let mut records = records.into_iter().peekable();
         while records.peek().is_some() {
@@ -55,7 +55,7 @@ impl Filler {
 
     async fn batch(&self, shard: &str, from: Position) -> Batch {
         let mut batch = self.pool.take().await;
-        batch.begin(&place::partition(&self.arn, shard), from, Steps::Ordinal);
+        batch.begin(&offset::partition(&self.arn, shard), from, Steps::Ordinal);
         batch
     }
 

@@ -1,9 +1,9 @@
 //! Reads all shards of a stream, in one task.
 //!
 //! The task is one loop, so everything that it sends has one order. It requests pages of different shards at the same
-//! time, and sends them on one after the other. When a shard ends, its *children* continue it. The task first
-//! *announces* the children: it sends their first positions. Only then it sends the shard's end. It lists the shards
-//! when the stream is opened, when a shard has ended, and for a while after that.
+//! time, and passes them to the tail one after the other. When a shard ends, its *children* continue it. The task first
+//! *announces* the children: it sends their first positions. Only then does it send the shard's end. It lists the
+//! shards when the stream is opened, when a shard has ended, and for a while after that.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,16 +16,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::api::{Listing, Page, Streams, Trouble, lost};
+use super::api::{Listing, Page, ReadError, Streams, lost};
 use super::breaks;
 use super::fill::Filler;
+use super::head::{EmptyPages, PageTimes, PendingHead};
 use super::lineage::Lineage;
-use super::open::{Opened, STALE, refuse_if_trimmed, standing};
-use super::pace::{Brought, Pace};
+use super::offset::{self, Offset};
+use super::open::{Opened, STALE, refuse_if_trimmed, stream_arn};
 use super::pages::{Answer, Pages};
-use super::place::{self, Place};
-use super::question::{Calm, Question, Told};
-use super::shared::{Asked, Shared};
+use super::schedule::{PageSize, Schedule};
+use super::shared::{HeadRequest, Shared};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, Checkpoint, Position};
 use crate::pool::Pool;
@@ -38,23 +38,23 @@ const PLENTY: usize = 100;
 const SOON: Duration = Duration::from_millis(5);
 /// LIMIT: how often in a row a shard may fail to answer before the stream ends with an error.
 const FAILURES: u32 = 8;
-/// How long the service may throttle a shard before the operator is told.
-const STARVED: Duration = Duration::from_secs(30);
+/// How long the service may throttle a shard before driftless reports it to the operator.
+const REPORT_THROTTLING: Duration = Duration::from_secs(30);
 /// The first and the longest pause between two listings while a shard has ended and its children are not listed yet.
-const LOOK: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const LISTING_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// How many times the task lists the shards again after a shard has ended, or after the stream was opened. A listing
 /// may show one child long before the other.
-const LATER: u32 = 3;
-/// The pause before the first of [`LATER`] listings, as a multiple of `stream_settle`. Each next pause is twice as
+const RELISTINGS: u32 = 3;
+/// The pause before the first of [`RELISTINGS`] listings, as a multiple of `stream_settle`. Each next pause is twice as
 /// long.
-const LATER_AFTER: u32 = 10;
+const RELIST_AFTER: u32 = 10;
 /// The creation times of a shard's records may be out of order by this many seconds.
-const LATE: i64 = 60;
-/// LIMIT: the lanes may forget a shard's end after listings have lacked the shard for this long. A multiple of
-/// `stream_settle`: half an hour if that is two seconds.
-const LONG: i64 = 1000;
-/// Seconds between two positions that the task sends for a shard without new records.
-const TELL: i64 = 600;
+const MAX_SKEW: i64 = 60;
+/// LIMIT: how long a shard must be missing from listings before the lanes may forget its end. A multiple of
+/// `stream_settle`: about half an hour by default.
+const FORGET_AFTER: i64 = 1000;
+/// Seconds between two position updates for a shard that has had no record yet.
+const IDLE_UPDATE: i64 = 600;
 
 pub(super) struct Begin {
     pub(super) streams: Streams,
@@ -65,15 +65,15 @@ pub(super) struct Begin {
 
 /// A shard that is being read.
 struct Reader {
-    place: Place,
+    offset: Offset,
     iterator: Option<String>,
-    pace: Pace,
+    schedule: Schedule,
     is_asked: bool,
     failures: u32,
-    /// Since when the service throttles requests for the shard; `None` if it does not.
-    refused: Option<Instant>,
+    /// When DynamoDB began to throttle this shard; `None` if it does not throttle it.
+    throttled: Option<Instant>,
     /// Counts the empty pages since the shard's last record.
-    calm: Calm,
+    empty_pages: EmptyPages,
     /// Everything that was written to the shard before this second has been read.
     seen: i64,
 }
@@ -81,14 +81,14 @@ struct Reader {
 /// A shard whose records were all sent. Its end was not sent yet.
 struct Drained {
     at: Instant,
-    place: Place,
+    offset: Offset,
     seen: i64,
     /// When the first listing that has a child of the shard was requested.
     followed: Option<Instant>,
-    looks: u32,
+    listings: u32,
 }
 
-type Looking = BoxFuture<'static, Result<(Listing, bool)>>;
+type ListingFuture = BoxFuture<'static, Result<(Listing, bool)>>;
 
 pub(super) struct Follower {
     streams: Streams,
@@ -98,14 +98,14 @@ pub(super) struct Follower {
     readers: BTreeMap<String, Reader>,
     drained: BTreeMap<String, Drained>,
     pages: Pages,
-    looking: Option<Looking>,
-    look_at: Option<Instant>,
-    /// How many of the [`LATER`] listings were scheduled since a shard last ended.
-    later: u32,
-    /// Since when listings seem to lack a shard.
+    next_listing: Option<ListingFuture>,
+    list_at: Option<Instant>,
+    /// How many of the [`RELISTINGS`] listings were scheduled since a shard last ended.
+    relistings: u32,
+    /// When listings first showed a gap; `None` if the last listing shows none.
     missing: Option<Instant>,
-    questions: mpsc::UnboundedReceiver<Asked>,
-    open: Vec<(Question, oneshot::Sender<Checkpoint>)>,
+    head_requests: mpsc::UnboundedReceiver<HeadRequest>,
+    open: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
     iterators: BTreeMap<String, String>,
     settle: Duration,
 }
@@ -113,7 +113,7 @@ pub(super) struct Follower {
 impl Follower {
     pub(super) fn new(
         begin: Begin,
-        questions: mpsc::UnboundedReceiver<Asked>,
+        head_requests: mpsc::UnboundedReceiver<HeadRequest>,
         out: mpsc::Sender<Result<Batch>>,
     ) -> Self {
         let Opened { arn, keys, table, lineage, iterators } = begin.opened;
@@ -127,11 +127,11 @@ impl Follower {
             lineage,
             readers: BTreeMap::new(),
             drained: BTreeMap::new(),
-            looking: None,
-            look_at: Some(Instant::now() + settle * LATER_AFTER),
-            later: 1,
+            next_listing: None,
+            list_at: Some(Instant::now() + settle * RELIST_AFTER),
+            relistings: 1,
             missing: None,
-            questions,
+            head_requests,
             open: Vec::new(),
             iterators,
             settle,
@@ -147,33 +147,34 @@ impl Follower {
     }
 
     async fn follow(&mut self) -> Result<Infallible> {
-        // The task may send a shard's end only after it has announced all of the shard's children. Those in `overtaken`
-        // may have more children. So they wait for a listing, like shards that were just read to their end.
-        for shard in self.lineage.overtaken() {
-            let Some(place) = self.lineage.place(&shard).cloned() else { continue };
+        // The task may send a shard's end only after it has announced all of the shard's children. The shards in
+        // `end_pending` may have more children. So they wait for a listing, like shards that were just read to their
+        // end.
+        for shard in self.lineage.end_pending() {
+            let Some(offset) = self.lineage.offset(&shard).cloned() else { continue };
             self.lineage.drained(&shard);
-            let (at, seen) = (Instant::now(), place.seen());
-            self.drained.insert(shard, Drained { at, place, seen, followed: None, looks: 0 });
-            self.look_at = Some(at);
+            let (at, seen) = (Instant::now(), offset.seen());
+            self.drained.insert(shard, Drained { at, offset, seen, followed: None, listings: 0 });
+            self.list_at = Some(at);
         }
         loop {
             self.begin_shards().await?;
             self.answer();
             self.ask_pages();
-            self.look();
+            self.list_if_due();
             let due = self.due();
             tokio::select! {
                 biased;
-                asked = self.questions.recv() => {
+                asked = self.head_requests.recv() => {
                     // The channel is closed when the tail is gone. Then this task ends, too.
                     let asked = asked.ok_or_else(Error::stopped)?;
-                    self.open.push((Question::new(asked.at, self.settle), asked.answer));
+                    self.open.push((PendingHead::new(asked.at, self.settle), asked.answer));
                 }
                 // This branch comes before the pages, because a busy stream may always have another page ready.
-                looked = wait(&mut self.looking) => {
-                    self.looking = None;
-                    let (listing, is_on) = looked?;
-                    self.looked(listing, is_on).await?;
+                listed = wait(&mut self.next_listing) => {
+                    self.next_listing = None;
+                    let (listing, is_on) = listed?;
+                    self.listed(listing, is_on).await?;
                 }
                 Some(answer) = self.pages.next() => self.answered(answer?).await?,
                 () = sleep_until(due) => {}
@@ -181,34 +182,36 @@ impl Follower {
         }
     }
 
-    /// Announces the shards that were found late, and begins to read the shards that are ready.
+    /// Sends the first positions of shards that were listed after their parent had ended. Then begins to read the
+    /// shards that are ready.
     async fn begin_shards(&mut self) -> Result<()> {
-        for (shard, place) in self.lineage.late() {
-            self.announce(&shard, place).await?;
+        for (shard, offset) in self.lineage.late() {
+            self.announce(&shard, offset).await?;
         }
-        let ready: Vec<(String, Place)> = self
+        let ready: Vec<(String, Offset)> = self
             .lineage
             .ready()
             .filter(|(id, _)| !self.readers.contains_key(*id))
-            .map(|(id, place)| (id.to_owned(), place.clone()))
+            .map(|(id, offset)| (id.to_owned(), offset.clone()))
             .collect();
         let least = self.streams.access().options().reader_pause;
-        for (id, place) in ready {
-            let (iterator, seen) = (self.iterators.remove(&id), place.seen());
+        for (id, offset) in ready {
+            let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`.
-            let calm = if iterator.is_some() { Calm::behind(&place) } else { Calm::since(seen) };
-            let pace = Pace::new(Instant::now(), least);
-            let (is_asked, failures, refused) = (false, 0, None);
-            self.readers.insert(id, Reader { place, iterator, pace, is_asked, failures, refused, calm, seen });
+            let empty_pages = if iterator.is_some() { EmptyPages::behind(&offset) } else { EmptyPages::since(seen) };
+            let schedule = Schedule::new(Instant::now(), least);
+            let (is_asked, failures, throttled) = (false, 0, None);
+            self.readers
+                .insert(id, Reader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen });
             self.count();
         }
         Ok(())
     }
 
-    async fn announce(&mut self, shard: &str, place: Place) -> Result<()> {
-        self.filler.mark(shard, Position::Start, place.position()).await?;
-        self.lineage.announce(shard, place);
+    async fn announce(&mut self, shard: &str, offset: Offset) -> Result<()> {
+        self.filler.mark(shard, Position::Start, offset.position()).await?;
+        self.lineage.announce(shard, offset);
         Ok(())
     }
 
@@ -231,15 +234,15 @@ impl Follower {
         for (_, id) in due.into_iter().take(self.pages.room()) {
             let Some(reader) = self.readers.get_mut(&id) else { continue };
             reader.is_asked = true;
-            self.pages.ask(id, now, reader.place.clone(), reader.iterator.take());
+            self.pages.ask(id, now, reader.offset.clone(), reader.iterator.take());
         }
     }
 
     /// Returns when a shard's next page is due. It is due sooner if a request for the head waits for it.
     fn when(&self, shard: &str, reader: &Reader) -> Instant {
-        let waits = self.open.iter().map(|(question, _)| question).filter(|question| !question.has_passed(shard));
-        let since = waits.map(Question::from).min();
-        since.map_or(reader.pace.due(), |since| reader.pace.due_for(since))
+        let waits = self.open.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
+        let since = waits.map(PendingHead::from).min();
+        since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since))
     }
 
     /// Returns when the task has to act next.
@@ -247,7 +250,7 @@ impl Follower {
         let room = self.pages.room() > 0;
         let pages = self.readers.iter().filter(|(_, reader)| room && !reader.is_asked);
         let pages = pages.map(|(id, reader)| self.when(id, reader));
-        let look = self.look_at.filter(|_| self.looking.is_none());
+        let look = self.list_at.filter(|_| self.next_listing.is_none());
         let far = Instant::now() + Duration::from_secs(60);
         pages.chain(look).chain([far]).min().unwrap_or(far)
     }
@@ -259,7 +262,7 @@ impl Follower {
         reader.is_asked = false;
         let page = match page {
             Ok(page) => page,
-            Err(Trouble::Expired) => {
+            Err(ReadError::Expired) => {
                 tracing::debug!(shard, "an iterator has expired; driftless requests a new one");
                 reader.failures += 1;
                 if reader.failures >= FAILURES {
@@ -267,48 +270,48 @@ impl Follower {
                         format!("follow shard {shard}: {FAILURES} iterators in a row expired before they were used");
                     return Err(Error::transient(what));
                 }
-                reader.calm = Calm::behind(&reader.place);
-                reader.pace.renewed(now);
+                reader.empty_pages = EmptyPages::behind(&reader.offset);
+                reader.schedule.renewed(now);
                 return Ok(());
             }
-            Err(Trouble::Slow) => {
+            Err(ReadError::Throttled) => {
                 telemetry::stream_refused(&self.streams.access().options().stream);
-                let since = *reader.refused.get_or_insert(now);
-                if now >= since + STARVED {
-                    self.shared.worry(Some(format!(
+                let since = *reader.throttled.get_or_insert(now);
+                if now >= since + REPORT_THROTTLING {
+                    self.shared.set_concern(Some(format!(
                         "other programs read shard {shard} of the source's stream, and DynamoDB allows only two \
                          readers: it has refused all requests of driftless for {} seconds",
                         (now - since).as_secs()
                     )));
                 }
                 reader.iterator = iterator;
-                reader.pace.refused(now);
+                reader.schedule.throttled(now);
                 return Ok(());
             }
-            Err(Trouble::Away(error)) => {
+            Err(ReadError::Transient(error)) => {
                 reader.failures += 1;
                 if reader.failures >= FAILURES || breaks("trouble_passes") {
                     return Err(error);
                 }
                 reader.iterator = iterator;
-                reader.pace.failed(now, reader.failures);
+                reader.schedule.failed(now, reader.failures);
                 return Ok(());
             }
-            Err(Trouble::Lost(error) | Trouble::Wrong(error)) => return Err(error),
+            Err(ReadError::Lost(error) | ReadError::Permanent(error)) => return Err(error),
         };
         reader.failures = 0;
-        if reader.refused.take().is_some_and(|since| now >= since + STARVED) {
-            self.shared.worry(None);
+        if reader.throttled.take().is_some_and(|since| now >= since + REPORT_THROTTLING) {
+            self.shared.set_concern(None);
         }
         if let Some(second) = page.second {
-            let kept = refuse_if_trimmed(&reader.place, second);
+            let kept = refuse_if_trimmed(&reader.offset, second);
             kept.map_err(|error| error.during(format!("follow shard {shard}")))?;
         }
         self.take(&shard, (asked, now), page).await
     }
 
-    /// Sends the records of a page to the tail, and notes what the page tells about its shard. `asked` is when the page
-    /// was requested, and `now` when it arrived.
+    /// Sends the records of a page to the tail, and updates the state of its shard. `asked` is when the page was
+    /// requested, and `now` when it arrived.
     async fn take(&mut self, shard: &str, (asked, now): (Instant, Instant), mut page: Page) -> Result<()> {
         let Some(reader) = self.readers.get_mut(shard) else { return Ok(()) };
         if page.next.is_none() && breaks("last_page_of_a_shard") {
@@ -316,74 +319,75 @@ impl Follower {
         }
         let count = page.records.len();
         page.next = page.next.filter(|_| count > 0 || !breaks("empty_is_no_end"));
-        let quiet = if count == 0 { reader.calm.page(asked, page.second) } else { None };
+        let quiet = if count == 0 { reader.empty_pages.page(asked, page.second) } else { None };
         let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
         reader.iterator = page.next;
-        let brought = match count {
-            0 if reader.calm.is_over(page.second) => Brought::Nothing,
-            0 | PLENTY.. => Brought::Plenty,
-            _ => Brought::Some,
+        let size = match count {
+            0 if reader.empty_pages.is_enough(page.second) => PageSize::Nothing,
+            0 | PLENTY.. => PageSize::Plenty,
+            _ => PageSize::Some,
         };
-        reader.pace.answered(now, brought);
+        reader.schedule.answered(now, size);
         // This page takes memory until it is sent, and so does the next one. So request the next one now only if there
         // is room for two.
-        if count >= PLENTY && !is_last && reader.pace.due() <= now + SOON && self.pages.room() > 1 {
+        if count >= PLENTY && !is_last && reader.schedule.due() <= now + SOON && self.pages.room() > 1 {
             reader.is_asked = true;
-            self.pages.ask(shard.to_owned(), reader.pace.due(), reader.place.clone(), reader.iterator.take());
+            self.pages.ask(shard.to_owned(), reader.schedule.due(), reader.offset.clone(), reader.iterator.take());
             // The runtime keeps a new task on the thread that made it. Without `yield_now`, the request would wait
             // until this page is sent.
             yield_now().await;
         }
-        reader.place = self.filler.records(shard, &reader.place, page.records).await?;
-        let newest = (count > 0).then(|| reader.place.seen());
-        reader.calm = newest.map_or(reader.calm, Calm::since);
-        reader.seen = reader.seen.max(newest.map_or(0, |newest| newest - LATE));
+        reader.offset = self.filler.records(shard, &reader.offset, page.records).await?;
+        let newest = (count > 0).then(|| reader.offset.seen());
+        reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPages::since);
+        reader.seen = reader.seen.max(newest.map_or(0, |newest| newest - MAX_SKEW));
         if let (Some(second), Some(_)) = (page.second, quiet) {
-            let settle = i64::try_from(self.settle.as_secs()).unwrap_or(LATE);
-            reader.seen = reader.seen.max(second - settle - LATE);
+            let settle = i64::try_from(self.settle.as_secs()).unwrap_or(MAX_SKEW);
+            reader.seen = reader.seen.max(second - settle - MAX_SKEW);
         }
-        if reader.place.is_begin() && reader.seen - reader.place.seen() >= TELL {
-            let fresh = Place::begin(reader.seen);
-            self.filler.mark(shard, reader.place.position(), fresh.position()).await?;
-            reader.place = fresh;
+        if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
+            let fresh = Offset::begin(reader.seen);
+            self.filler.mark(shard, reader.offset.position(), fresh.position()).await?;
+            reader.offset = fresh;
         }
-        self.lineage.moved(shard, &reader.place);
-        let told = Told { asked, second: page.second, newest, quiet };
-        for (question, _) in &mut self.open {
-            question.page(shard, &told);
+        self.lineage.moved(shard, &reader.offset);
+        let times = PageTimes { asked, second: page.second, newest, quiet };
+        for (pending, _) in &mut self.open {
+            pending.page(shard, &times);
         }
         if is_last {
-            let (place, seen) = (reader.place.clone(), reader.seen);
+            let (offset, seen) = (reader.offset.clone(), reader.seen);
             tracing::debug!(shard, "a shard was read to its end; looking for its children");
             self.lineage.drained(shard);
             self.readers.remove(shard);
-            self.drained.insert(shard.to_owned(), Drained { at: now, place, seen, followed: None, looks: 0 });
-            self.look_at = Some(now);
+            self.drained.insert(shard.to_owned(), Drained { at: now, offset, seen, followed: None, listings: 0 });
+            self.list_at = Some(now);
             self.count();
         }
         Ok(())
     }
 
     /// Requests a listing of the shards if one is due.
-    fn look(&mut self) {
-        if self.looking.is_some() || self.look_at.is_none_or(|at| at > Instant::now()) {
+    fn list_if_due(&mut self) {
+        if self.next_listing.is_some() || self.list_at.is_none_or(|at| at > Instant::now()) {
             return;
         }
-        self.look_at = None;
+        self.list_at = None;
         let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
         // If a shard still has no children, the stream may have been turned off. So look at the table, too.
-        let is_odd = self.drained.values().any(|drained| drained.followed.is_none() && drained.looks >= 2);
-        self.looking = Some(Box::pin(async move {
-            let is_on = !is_odd || standing(streams.access(), true).await? == arn;
+        let is_odd = self.drained.values().any(|drained| drained.followed.is_none() && drained.listings >= 2);
+        self.next_listing = Some(Box::pin(async move {
+            let is_on = !is_odd || stream_arn(streams.access(), true).await? == arn;
             Ok((streams.list(&arn).await?, is_on))
         }));
     }
 
-    /// Processes a listing of the shards. Ends every shard whose children are known for sure.
-    async fn looked(&mut self, listing: Listing, is_on: bool) -> Result<()> {
+    /// Processes a listing of the shards. Sends the end of each fully read shard once its children were listed for
+    /// `stream_settle`.
+    async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
         let table = self.streams.access().table().to_owned();
-        let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(LONG) / 1000;
+        let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(FORGET_AFTER) / 1000;
         match (listing.into_lineage(&mut self.lineage, long), self.missing) {
             (None, _) => self.missing = None,
             (Some(gap), Some(since)) if asked >= since + self.settle * STALE => {
@@ -397,16 +401,16 @@ impl Follower {
             let children = self.lineage.children(&shard);
             let Some(drained) = self.drained.get_mut(&shard) else { continue };
             let due = match (children.is_empty(), drained.followed) {
-                (true, _) if drained.looks > 2 && !is_on => {
+                (true, _) if drained.listings > 2 && !is_on => {
                     let why = "the stream was turned off, or the table was deleted";
                     return Err(lost(&format!("follow table {table}"), why));
                 }
                 (true, _) => {
-                    drained.looks += 1;
+                    drained.listings += 1;
                     if breaks("children_are_looked_for_again") {
                         continue;
                     }
-                    now + (LOOK.0 * drained.looks).min(LOOK.1)
+                    now + (LISTING_PAUSES.0 * drained.listings).min(LISTING_PAUSES.1)
                 }
                 (false, Some(first)) if asked >= first + self.settle => {
                     self.finish(&shard, children).await?;
@@ -421,26 +425,26 @@ impl Follower {
             };
             again = Some(again.map_or(due, |again| again.min(due)));
         }
-        if again.is_none() && self.later < LATER {
-            again = Some(now + self.settle * (LATER_AFTER << self.later));
-            self.later += 1;
+        if again.is_none() && self.relistings < RELISTINGS {
+            again = Some(now + self.settle * (RELIST_AFTER << self.relistings));
+            self.relistings += 1;
         }
-        self.look_at = self.look_at.into_iter().chain(again).min();
+        self.list_at = self.list_at.into_iter().chain(again).min();
         Ok(())
     }
 
-    /// Announces the children of a shard, and then sends the shard's end.
+    /// Sends the first positions of a shard's children, and then the shard's end.
     async fn finish(&mut self, shard: &str, children: Vec<String>) -> Result<()> {
         let Some(drained) = self.drained.remove(shard) else { return Ok(()) };
-        self.later = 0;
+        self.relistings = 0;
         let is_new = |child: &String| self.lineage.is_found(child) && !breaks("children_before_the_end");
         for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
-            self.announce(&child, Place::begin(drained.seen)).await?;
-            for (question, _) in &mut self.open {
-                question.follows(&child, shard);
+            self.announce(&child, Offset::begin(drained.seen)).await?;
+            for (pending, _) in &mut self.open {
+                pending.follows(&child, shard);
             }
         }
-        self.filler.mark(shard, drained.place.position(), Position::End).await?;
+        self.filler.mark(shard, drained.offset.position(), Position::End).await?;
         self.lineage.end(shard, drained.seen);
         tracing::debug!(shard, "a shard has ended");
         Ok(())
@@ -450,11 +454,11 @@ impl Follower {
     fn answer(&mut self) {
         self.open.retain(|(_, answer)| !answer.is_closed());
         let shards: Vec<&str> = self.lineage.open_shards().map(|(id, _)| id).collect();
-        let known = self.open.extract_if(.., |(question, _)| shards.iter().all(|shard| question.has_passed(shard)));
+        let known = self.open.extract_if(.., |(pending, _)| shards.iter().all(|shard| pending.has_passed(shard)));
         for (_, answer) in known {
             let open = self.lineage.open_shards().map(|(id, at)| (id, at.position()));
             let all = self.lineage.ended().map(|id| (id, Position::End)).chain(open);
-            let head = all.map(|(id, at)| (place::partition(&self.filler.arn, id), at)).collect();
+            let head = all.map(|(id, at)| (offset::partition(&self.filler.arn, id), at)).collect();
             // The caller may be gone.
             drop(answer.send(head));
         }

@@ -7,20 +7,20 @@
 //! - A shard is read from its first record, and only after its parent has ended, no matter when it was found.
 //! - The children of a shard are *announced*: their first positions are sent, after all records of the shard and before
 //!   its end. So a lane that has the end has the children, and a lane that has a child has all records of the shard.
-//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. If a listing has a
-//!   shard, but neither the shard nor an ancestor or descendant of it is remembered, that is a gap.
+//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. A listed shard is a gap
+//!   if the lanes remember neither it, nor an ancestor, nor a descendant.
 //! - If a shard is remembered, has not ended and is no longer listed, that is a gap.
 //! - The lanes forget the end of a shard after listings have lacked the shard for a long time (decision 0020). So a
 //!   listing may have a shard that no lane remembers, but whose parent has ended. If the shard is open, it was listed
 //!   late. If it is closed, driftless may have read and forgotten it, so that is a gap.
 //!
-//! Listings may be wrong for a while. The caller decides for how long to check a gap again. A shard is not forgotten
-//! only because one listing lacks it.
+//! Listings may be wrong for a while. The caller decides how long to retry before it reports a gap. A shard is not
+//! forgotten only because one listing lacks it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::breaks;
-use super::place::Place;
+use super::offset::Offset;
 
 /// A shard, as the service lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Known {
     /// Some lanes do not know the shard, so it is read from its beginning.
     Somewhere,
     /// Everything up to this position was sent.
-    At(Place),
+    At(Offset),
     /// The whole shard was sent.
     Ended,
 }
@@ -50,14 +50,14 @@ pub struct Gap(pub String);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The shard was listed, but not announced yet.
+    /// The shard was listed, but its first position was not sent yet.
     Found,
-    /// The shard was announced. Its parent may not have ended.
+    /// The shard's first position was sent. Its parent may not have ended.
     Announced,
     /// All records of the shard were sent, but not its end.
     Drained,
-    /// All records of the shard were sent, but not its end. This is known because a descendant is remembered.
-    Overtaken,
+    /// Like `Drained`, but inferred at startup: all lanes have a position in a descendant.
+    EndPending,
     /// The end of the shard was sent.
     Ended,
 }
@@ -65,10 +65,10 @@ enum Stage {
 #[derive(Clone, Debug)]
 struct Node {
     parent: Option<String>,
-    place: Place,
+    offset: Offset,
     stage: Stage,
     /// Whether the lanes must still remember the shard's end.
-    is_told: bool,
+    keep_end: bool,
     /// Whether this process sent the shard's end.
     is_ours: bool,
     /// When a listing first lacked the shard, in seconds of the service's clock. `None` if the last listing has it.
@@ -76,8 +76,8 @@ struct Node {
 }
 
 impl Node {
-    fn new(parent: Option<String>, place: Place, stage: Stage) -> Self {
-        Self { parent, place, stage, is_told: false, is_ours: false, gone: None }
+    fn new(parent: Option<String>, offset: Offset, stage: Stage) -> Self {
+        Self { parent, offset, stage, keep_end: false, is_ours: false, gone: None }
     }
 }
 
@@ -109,15 +109,15 @@ impl Lineage {
             if !over && !parents.contains_key(id.as_str()) {
                 return Err(Gap(format!("DynamoDB no longer lists shard {id}, and driftless has not read all of it")));
             }
-            let (place, stage) = match known {
-                Known::At(place) if over => (place.clone(), Stage::Overtaken),
-                Known::At(place) => (place.clone(), Stage::Announced),
-                Known::Ended => (Place::begin(now - OPEN), Stage::Ended),
+            let (offset, stage) = match known {
+                Known::At(offset) if over => (offset.clone(), Stage::EndPending),
+                Known::At(offset) => (offset.clone(), Stage::Announced),
+                Known::Ended => (Offset::begin(now - OPEN), Stage::Ended),
                 // `take` adds this shard below, like a new one.
                 Known::Somewhere => continue,
             };
             let parent = parents.get(id.as_str()).copied().flatten().map(str::to_owned);
-            lineage.0.insert(id.clone(), Node { is_told: stage == Stage::Ended, ..Node::new(parent, place, stage) });
+            lineage.0.insert(id.clone(), Node { keep_end: stage == Stage::Ended, ..Node::new(parent, offset, stage) });
         }
         lineage.take(listing, now, |id| known.contains_key(id))?;
         Ok(lineage)
@@ -144,7 +144,7 @@ impl Lineage {
                 continue;
             }
             if before.contains(shard.id.as_str()) {
-                let node = Node::new(shard.parent.clone(), Place::begin(now - OPEN), Stage::Ended);
+                let node = Node::new(shard.parent.clone(), Offset::begin(now - OPEN), Stage::Ended);
                 self.0.insert(shard.id.clone(), node);
             }
         }
@@ -164,7 +164,7 @@ impl Lineage {
         // that would hide the gap.
         let follows_gap = |id: &str| ancestors(Some(id), &parents).any(|id| refused.contains(id));
         for shard in new.into_iter().filter(|shard| !follows_gap(&shard.id)) {
-            let node = Node::new(shard.parent.clone(), Place::begin(now), Stage::Found);
+            let node = Node::new(shard.parent.clone(), Offset::begin(now), Stage::Found);
             self.0.insert(shard.id.clone(), node);
         }
         missing.map_or(Ok(()), Err)
@@ -214,9 +214,9 @@ impl Lineage {
         Err(Gap(format!("shard {} follows {first}, which driftless has not read", shard.id)))
     }
 
-    /// Fails if driftless may have read the closed shard `shard` and forgotten it. That is possible if its nearest
-    /// known ancestor has ended. But if this process has sent that ancestor's end, it would still remember `shard`, so
-    /// the shard was only listed late.
+    /// Fails if driftless may have read the closed shard `shard` and forgotten it. That is possible if an earlier
+    /// process ended its nearest known ancestor. If this process ended the ancestor, it has forgotten nothing, and
+    /// `shard` was only listed late.
     fn refuse_forgotten(&self, shard: &Listed, parents: &BTreeMap<&str, Option<&str>>) -> Result<(), Gap> {
         let known = |id: &str| self.0.get(id).filter(|node| node.stage != Stage::Found);
         let before = ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
@@ -231,10 +231,10 @@ impl Lineage {
 
     /// Returns the shards to read now, each with the position to start after. They were announced, and their parents
     /// have ended.
-    pub fn ready(&self) -> impl Iterator<Item = (&str, &Place)> {
+    pub fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
         let early = |node: &Node| node.stage == Stage::Found && breaks("parents_first");
         let ready = move |node: &Node| early(node) || node.stage == Stage::Announced && self.parent_has_ended(node);
-        self.0.iter().filter(move |(_, node)| ready(node)).map(|(id, node)| (id.as_str(), &node.place))
+        self.0.iter().filter(move |(_, node)| ready(node)).map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     fn parent_has_ended(&self, node: &Node) -> bool {
@@ -243,10 +243,10 @@ impl Lineage {
         parent.is_none_or(|parent| parent.stage == Stage::Ended)
     }
 
-    /// Notes that everything in the shard `id` was sent, up to the position `place`.
-    pub fn moved(&mut self, id: &str, place: &Place) {
+    /// Notes that everything in the shard `id` was sent, up to the position `offset`.
+    pub fn moved(&mut self, id: &str, offset: &Offset) {
         if let Some(node) = self.0.get_mut(id) {
-            node.place.clone_from(place);
+            node.offset.clone_from(offset);
         }
     }
 
@@ -262,40 +262,40 @@ impl Lineage {
         self.0.iter().filter(|(_, node)| node.parent.as_deref() == Some(id)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Whether the shard `id` was listed, but not announced yet.
+    /// Whether the shard `id` was listed, but its first position was not sent yet.
     pub fn is_found(&self, id: &str) -> bool {
         self.0.get(id).is_some_and(|node| node.stage == Stage::Found)
     }
 
-    /// Returns the shards that were found after their parent had ended, each with the position at which it begins. That
-    /// position has the time at which the parent ended, because the shard may have records from then on.
-    pub fn late(&self) -> Vec<(String, Place)> {
+    /// Returns the shards that were listed only after their parent had ended, each with its first position. The time in
+    /// that position is when the parent ended, because the shard may have records from then on.
+    pub fn late(&self) -> Vec<(String, Offset)> {
         let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
         let late = |(id, node): (&String, &Node)| {
             let parent = self.0.get(node.parent.as_ref()?).filter(|parent| parent.stage == Stage::Ended)?;
-            Some((id.clone(), Place::begin(parent.place.seen())))
+            Some((id.clone(), Offset::begin(parent.offset.seen())))
         };
         found.filter_map(late).collect()
     }
 
     /// Returns the shards whose end must still be sent: all lanes remember a descendant, but some lanes lack the
     /// shard's end.
-    pub fn overtaken(&self) -> Vec<String> {
-        self.0.iter().filter(|(_, node)| node.stage == Stage::Overtaken).map(|(id, _)| id.clone()).collect()
+    pub fn end_pending(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, node)| node.stage == Stage::EndPending).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Notes that a shard was announced at the position `place`.
-    pub fn announce(&mut self, id: &str, place: Place) {
+    /// Records that `offset` was sent as the first position of a shard.
+    pub fn announce(&mut self, id: &str, offset: Offset) {
         if let Some(node) = self.0.get_mut(id).filter(|node| node.stage == Stage::Found) {
-            (node.place, node.stage) = (place, Stage::Announced);
+            (node.offset, node.stage) = (offset, Stage::Announced);
         }
     }
 
     /// Notes that the end of a shard was sent, and that everything older than the second `seen` was read.
     pub fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
-            (node.stage, node.is_told, node.is_ours) = (Stage::Ended, true, true);
-            node.place = Place::begin(seen);
+            (node.stage, node.keep_end, node.is_ours) = (Stage::Ended, true, true);
+            node.offset = Offset::begin(seen);
         }
     }
 
@@ -307,23 +307,23 @@ impl Lineage {
         };
         self.0.retain(|_, node| !is_gone(node, long.saturating_add(KEPT)));
         for node in self.0.values_mut() {
-            node.is_told &= !is_gone(node, long);
+            node.keep_end &= !is_gone(node, long);
         }
     }
 
     /// Returns the shards whose ends the lanes must remember.
     pub fn ended(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(|(_, node)| node.stage == Stage::Ended && node.is_told).map(|(id, _)| id.as_str())
+        self.0.iter().filter(|(_, node)| node.stage == Stage::Ended && node.keep_end).map(|(id, _)| id.as_str())
     }
 
     /// Returns the shards that have not ended, with their positions.
-    pub fn open_shards(&self) -> impl Iterator<Item = (&str, &Place)> {
-        self.0.iter().filter(|(_, node)| node.stage != Stage::Ended).map(|(id, node)| (id.as_str(), &node.place))
+    pub fn open_shards(&self) -> impl Iterator<Item = (&str, &Offset)> {
+        self.0.iter().filter(|(_, node)| node.stage != Stage::Ended).map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     /// Returns the position of a shard; `None` if the shard is unknown.
-    pub fn place(&self, id: &str) -> Option<&Place> {
-        self.0.get(id).map(|node| &node.place)
+    pub fn offset(&self, id: &str) -> Option<&Offset> {
+        self.0.get(id).map(|node| &node.offset)
     }
 }
 
@@ -337,8 +337,7 @@ fn passed<'a>(known: &'a BTreeMap<String, Known>, parents: &BTreeMap<&'a str, Op
     by_all.flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents)).collect()
 }
 
-/// Returns the shard `first` and its ancestors, as far as they are listed. If a listing goes in circles, this ends
-/// after one round.
+/// Returns the shard `first` and its ancestors, as far as they are listed. Terminates even if the listing has a cycle.
 fn ancestors<'a>(
     first: Option<&'a str>,
     parents: &BTreeMap<&'a str, Option<&'a str>>,

@@ -14,11 +14,11 @@ fn known(all: &[(&str, Known)]) -> BTreeMap<String, Known> {
 }
 
 fn at(number: u64) -> Known {
-    Known::At(place(number))
+    Known::At(offset(number))
 }
 
-fn place(number: u64) -> Place {
-    if number == 0 { Place::begin(1) } else { Place::after(&number.to_string(), 1).unwrap() }
+fn offset(number: u64) -> Offset {
+    if number == 0 { Offset::begin(1) } else { Offset::after(&number.to_string(), 1).unwrap() }
 }
 
 fn late(lineage: &Lineage) -> Vec<String> {
@@ -39,7 +39,7 @@ fn child_shard_is_ready_only_after_its_parent_ended() {
     lineage.drained("a");
     assert!(ready(&lineage).is_empty());
     assert_eq!(lineage.children("a"), ["b"]);
-    lineage.announce("b", place(0));
+    lineage.announce("b", offset(0));
     assert!(ready(&lineage).is_empty(), "a child must wait until its parent's end was sent");
     lineage.end("a", NOW);
     assert_eq!(ready(&lineage), ["b"]);
@@ -54,10 +54,10 @@ fn shard_with_a_known_descendant_counts_as_ended() {
     assert_eq!(ready(&lineage), ["c"]);
     // Some lanes missed the end of `a`, but all of them know its child.
     let lineage = Lineage::open(&known(&[("a", at(5)), ("b", at(0))]), &listing[..2], NOW).unwrap();
-    assert_eq!(lineage.overtaken(), ["a"]);
+    assert_eq!(lineage.end_pending(), ["a"]);
     // If only some lanes know the child, `a` may not have ended.
     let lineage = Lineage::open(&known(&[("a", at(5)), ("b", Known::Somewhere)]), &listing[..2], NOW).unwrap();
-    assert_eq!((ready(&lineage), lineage.overtaken().len()), (vec!["a"], 0));
+    assert_eq!((ready(&lineage), lineage.end_pending().len()), (vec!["a"], 0));
 }
 
 #[test]
@@ -95,11 +95,11 @@ fn later_listings_add_shards_but_never_remove_them() {
     );
     lineage.listed(&list(&[("a", ""), ("b", "a"), ("c", "b")]), NOW).unwrap();
     lineage.drained("a");
-    lineage.announce("b", place(0));
+    lineage.announce("b", offset(0));
     lineage.end("a", NOW);
     lineage.listed(&list(&[("a", ""), ("b", "a"), ("c", "b"), ("b2", "a")]), NOW).unwrap();
     assert_eq!(late(&lineage), ["b2"]);
-    lineage.announce("b2", place(0));
+    lineage.announce("b2", offset(0));
     assert_eq!(ready(&lineage), ["b", "b2"]);
 }
 
@@ -166,8 +166,8 @@ fn shards_after_a_gap_are_not_started() {
     for _ in 0..2 {
         let gap = lineage.listed(&listing, NOW).unwrap_err();
         assert!(gap.0.contains("whether it has read shard p, which follows g and has ended"), "{gap:?}");
-        for (id, place) in lineage.late() {
-            lineage.announce(&id, place);
+        for (id, offset) in lineage.late() {
+            lineage.announce(&id, offset);
         }
         assert_eq!(ready(&lineage), ["p2"]);
     }
@@ -178,12 +178,12 @@ fn late_shard_is_dated_back_to_its_parents_end() {
     let mut lineage = Lineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
     lineage.end("a", 7);
     lineage.listed(&list(&[("a", ""), ("b", "a")]), 20_000).unwrap();
-    assert_eq!(lineage.late(), [("b".to_owned(), Place::begin(7))]);
+    assert_eq!(lineage.late(), [("b".to_owned(), Offset::begin(7))]);
     // If the parent ended in an earlier process, the time of its end is unknown.
     let now = 1_000_000;
     let from = known(&[("a", Known::Ended), ("b", at(1))]);
     let lineage = Lineage::open(&from, &list(&[("a", ""), ("b", "a"), ("x", "a")]), now).unwrap();
-    assert_eq!(lineage.late(), [("x".to_owned(), Place::begin(now - OPEN))]);
+    assert_eq!(lineage.late(), [("x".to_owned(), Offset::begin(now - OPEN))]);
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn met(lanes: &[BTreeMap<String, Known>]) -> BTreeMap<String, Known> {
         let all = lanes.iter().map(|lane| lane.get(id));
         all.map(|known| match known {
             None | Some(Known::Somewhere) => (0, Known::Somewhere),
-            Some(Known::At(place)) => (1, Known::At(place.clone())),
+            Some(Known::At(offset)) => (1, Known::At(offset.clone())),
             Some(Known::Ended) => (2, Known::Ended),
         })
         .min_by(|(rank, known), (other, than)| {
@@ -301,7 +301,7 @@ fn met(lanes: &[BTreeMap<String, Known>]) -> BTreeMap<String, Known> {
 /// Reads for `steps` steps, as the task does. Appends everything that it sends to `log`.
 fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
     let mut drained: BTreeSet<String> = BTreeSet::new();
-    for id in lineage.overtaken() {
+    for id in lineage.end_pending() {
         lineage.drained(&id);
         drained.insert(id);
     }
@@ -309,9 +309,10 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
         world.step();
         for (id, _) in lineage.late() {
             log.push((id.clone(), at(0)));
-            lineage.announce(&id, place(0));
+            lineage.announce(&id, offset(0));
         }
-        let ready: Vec<(String, Place)> = lineage.ready().map(|(id, place)| (id.to_owned(), place.clone())).collect();
+        let ready: Vec<(String, Offset)> =
+            lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
         if !ready.is_empty() {
             let (id, from) = ready[world.dice.below(ready.len())].clone();
             let shard = &world.shards[world.find(&id)];
@@ -321,7 +322,7 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
             for number in from + 1..=to {
                 log.push((id.clone(), at(number)));
             }
-            lineage.moved(&id, &place(to));
+            lineage.moved(&id, &offset(to));
             if to == records && !open {
                 lineage.drained(&id);
                 drained.insert(id);
@@ -336,7 +337,7 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
             for id in std::mem::take(&mut drained) {
                 for child in lineage.children(&id).into_iter().filter(|id| lineage.is_found(id)).collect::<Vec<_>>() {
                     log.push((child.clone(), at(0)));
-                    lineage.announce(&child, place(0));
+                    lineage.announce(&child, offset(0));
                 }
                 log.push((id.clone(), Known::Ended));
                 lineage.end(&id, NOW);
@@ -424,8 +425,8 @@ fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Known>
         let shard = &world.shards[world.find(id)];
         match known {
             Known::Ended => drop(ended.insert(id)),
-            Known::At(place) => {
-                let number: u64 = place.number().map_or(0, |number| number.parse().unwrap());
+            Known::At(offset) => {
+                let number: u64 = offset.number().map_or(0, |number| number.parse().unwrap());
                 if number > 0 {
                     let parent = shard.parent.map(|parent| &world.shards[parent]);
                     let over = parent.is_none_or(|parent| {

@@ -3,10 +3,10 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `place` | shards as partitions, and positions in them; pure |
+//! | `offset` | shards as partitions, and positions in them; pure |
 //! | `lineage` | which shards to read, from where, and what is missing; pure |
-//! | `pace` | when to ask a shard again; pure |
-//! | `question` | when a requested head is known; pure |
+//! | `schedule` | when to poll a shard again; pure |
+//! | `head` | when a request for the head can be answered; pure |
 //! | `record` | converts a record into a change; pure |
 //! | `lenient` | reads a page that the client cannot parse; pure |
 //! | `api` | the calls of a stream, and what their errors mean |
@@ -20,14 +20,14 @@
 mod api;
 mod fill;
 mod follow;
+pub mod head;
 mod lenient;
 pub mod lineage;
+pub mod offset;
 mod open;
-pub mod pace;
 mod pages;
-pub mod place;
-pub mod question;
 pub mod record;
+pub mod schedule;
 mod shared;
 pub(super) mod tail;
 

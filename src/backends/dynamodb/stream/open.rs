@@ -5,8 +5,8 @@
 //! records. If no record of a shard was read yet, an iterator proves nothing. Then the time in the position must be
 //! less than a day ago.
 //!
-//! New shards appear in listings late. So if one seems to be missing, this module lists them again, for up to
-//! [`STALE`].
+//! New shards appear in listings late. So if a shard seems to be missing, this module repeats the listing, within the
+//! limit [`STALE`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::api::{Listing, Streams, lost};
 use super::breaks;
 use super::lineage::{Known, Lineage, leaves};
-use super::place::{self, Place};
+use super::offset::{self, Offset};
 use crate::backends::dynamodb::connect::Access;
 use crate::backends::dynamodb::describe::{Described, present};
 use crate::backends::dynamodb::layout::Keys;
@@ -54,9 +54,10 @@ pub(super) struct Opened {
 /// `manage` allows it, turns one on.
 ///
 /// # Errors
-/// Refused if there is no stream, or if its records lack the new state of items. Transient if there is no stream, but
-/// `followed` is set: the pipeline has followed one before, and an operator may turn it on again.
-pub(crate) async fn standing(access: &Access, followed: bool) -> Result<String> {
+/// Refused if there is no stream, or if its records lack the new state of items. Transient instead if there is no
+/// stream and `followed` is set, which means that the pipeline has followed one before. An operator may then turn it on
+/// again.
+pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String> {
     let table = present(access, access.table()).await?;
     match followable(access.options(), &table) {
         Ok(None) => switched_on(access).await,
@@ -83,9 +84,9 @@ async fn switched_on(access: &Access) -> Result<String> {
     let attempt = format!("turn on the stream of table {name}");
     let wanted = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
     let wanted = wanted.build().map_err(|_| Error::bug(format!("{attempt}: the request is incomplete")))?;
-    let asked = access.ask(&attempt, |client| {
-        let question = client.update_table().table_name(name).stream_specification(wanted.clone());
-        async move { question.send().await }
+    let asked = access.send(&attempt, |client| {
+        let request = client.update_table().table_name(name).stream_specification(wanted.clone());
+        async move { request.send().await }
     });
     let done = asked.await;
     // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
@@ -99,7 +100,7 @@ async fn switched_on(access: &Access) -> Result<String> {
 }
 
 /// Returns advice on how to give a table a stream that driftless can follow.
-fn mend(options: &Options) -> String {
+fn advice(options: &Options) -> String {
     let by_hand = format!(
         "turn one on with `aws dynamodb update-table --table-name {} --stream-specification \
          StreamEnabled=true,StreamViewType=NEW_IMAGE`, or set `manage: {{ stream: true }}` so that `run` does it",
@@ -112,12 +113,12 @@ fn mend(options: &Options) -> String {
 }
 
 fn stream_of(options: &Options, table: &Described) -> Result<String> {
-    let (name, mend) = (&options.table, mend(options));
+    let (name, advice) = (&options.table, advice(options));
     match (table.shape.stream.as_deref(), &table.stream) {
         (Some("NEW_IMAGE" | "NEW_AND_OLD_IMAGES"), Some(arn)) => Ok(arn.clone()),
         (Some(view), _) => Err(Error::refused(format!(
             "follow table {name}: its stream is of type {view}, which lacks the new state of items; turn it off, then \
-             {mend}"
+             {advice}"
         ))),
         // A restored table has no stream until one is switched on.
         (None, _) => Err(Error::refused(none(options))),
@@ -125,17 +126,17 @@ fn stream_of(options: &Options, table: &Described) -> Result<String> {
 }
 
 fn none(options: &Options) -> String {
-    format!("follow table {}: it has no stream; {}", options.table, mend(options))
+    format!("follow table {}: it has no stream; {}", options.table, advice(options))
 }
 
-/// Returns where a new stream begins: before the first record of every shard without children. So the stream first
-/// repeats the older changes in these shards, and then brings everything that is written from now on. `again` is true
-/// if the pipeline has followed a stream before.
+/// Returns where a new pipeline begins to read: before the first record of every shard without children. So the
+/// pipeline replays the older changes in these shards before it gets new ones. `again` is true if the pipeline has
+/// followed a stream before.
 ///
 /// # Errors
-/// As [`standing`].
+/// As [`stream_arn`].
 pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
-    let (arn, table) = (standing(streams.access(), again).await?, streams.access().table());
+    let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
     let first = streams.list(&arn).await?;
     if !first.is_on {
         return Err(Error::transient(format!("begin to follow table {table}: its stream is being turned on")));
@@ -146,8 +147,8 @@ pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
     if listing.shards.is_empty() {
         return Err(Error::transient(format!("begin to follow table {table}: its stream has no shard yet")));
     }
-    let begin = Place::begin(first.second).position();
-    Ok(leaves(&listing.shards).into_iter().map(|id| (place::partition(&arn, id), begin.clone())).collect())
+    let begin = Offset::begin(first.second).position();
+    Ok(leaves(&listing.shards).into_iter().map(|id| (offset::partition(&arn, id), begin.clone())).collect())
 }
 
 /// Opens the table's stream after the checkpoint `from`.
@@ -156,17 +157,17 @@ pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
 /// PositionLost if DynamoDB has deleted a record after `from`.
 pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened> {
     let access = streams.access();
-    let arn = standing(access, !from.is_empty()).await?;
+    let arn = stream_arn(access, !from.is_empty()).await?;
     let attempt = format!("follow table {}", access.table());
     let mut known = known(from, &arn).map_err(|error| error.during(&attempt))?;
     let mut listing = streams.list(&arn).await?;
     if known.is_empty() {
-        let begin = |id: &str| (id.to_owned(), Known::At(Place::begin(listing.second)));
+        let begin = |id: &str| (id.to_owned(), Known::At(Offset::begin(listing.second)));
         known = leaves(&listing.shards).into_iter().map(begin).collect();
     }
     // If a shard was read less than `stale` seconds ago, it exists, even if a listing lacks it.
     let seen =
-        known.values().filter_map(|known| if let Known::At(place) = known { Some(place.seen()) } else { None }).max();
+        known.values().filter_map(|known| if let Known::At(offset) = known { Some(offset.seen()) } else { None }).max();
     let (mut pause, mut looks) = (access.options().stream_settle, 0);
     let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
     let lineage = loop {
@@ -181,8 +182,8 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
         (pause, looks) = ((pause * 2).min(PAUSE), looks + 1);
         listing = streams.list(&arn).await?;
     };
-    for (id, place) in lineage.open_shards() {
-        refuse_if_trimmed(place, listing.second).map_err(|error| error.during(format!("{attempt}: shard {id}")))?;
+    for (id, offset) in lineage.open_shards() {
+        refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}: shard {id}")))?;
     }
     let iterators = proven(streams, &arn, &lineage).await?;
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
@@ -191,18 +192,19 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     Ok(Opened { arn, keys, table, lineage, iterators })
 }
 
-/// Fails if no record of a shard was read yet, and the first may be deleted by now. `second` is the service's time.
-pub(super) fn refuse_if_trimmed(place: &Place, second: i64) -> Result<()> {
-    if place.is_begin() && second.saturating_sub(place.seen()) > DAY - SLACK {
+/// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
+/// service's time.
+pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
+    if offset.is_begin() && second.saturating_sub(offset.seen()) > DAY - SLACK {
         return Err(lost("read the first record", "DynamoDB keeps records for a day, and may have deleted it"));
     }
     Ok(())
 }
 
 async fn proven(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTreeMap<String, String>> {
-    let ready: Vec<(String, Place)> = lineage.ready().map(|(id, place)| (id.to_owned(), place.clone())).collect();
-    let prove = |(id, place): (String, Place)| async move {
-        let iterator = Box::pin(streams.prove(arn, &id, &place)).await?;
+    let ready: Vec<(String, Offset)> = lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
+    let prove = |(id, offset): (String, Offset)| async move {
+        let iterator = Box::pin(streams.prove(arn, &id, &offset)).await?;
         Ok((id, iterator))
     };
     stream::iter(ready.into_iter().map(prove)).buffer_unordered(AT_ONCE).try_collect().await
@@ -213,7 +215,7 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Known>> {
     let mut known = BTreeMap::new();
     let ours = from.iter().filter(|(partition, _)| !partition.is_engine());
     for (partition, position) in ours {
-        let named = place::shard_of(partition);
+        let named = offset::shard_of(partition);
         let Some((_, shard)) = named.filter(|(stream, _)| *stream == arn || breaks("streams_of_their_own")) else {
             let was = named.map_or(partition.as_str(), |(stream, _)| stream);
             return Err(Error::position_lost(format!(
@@ -223,7 +225,7 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Known>> {
         };
         let standing = match position {
             Position::End => Known::Ended,
-            position => Place::read(position)?.map_or(Known::Somewhere, Known::At),
+            position => Offset::read(position)?.map_or(Known::Somewhere, Known::At),
         };
         known.insert(shard.to_owned(), standing);
     }
@@ -237,7 +239,7 @@ impl Listing {
     }
 
     /// Adds this listing to `lineage`. The lanes remember the end of a shard until all listings have lacked the shard
-    /// for `long` seconds. Returns what seems to be missing.
+    /// for `long` seconds. Returns a description of the gap, if the listing shows one.
     pub(super) fn into_lineage(self, lineage: &mut Lineage, long: i64) -> Option<String> {
         let missing = lineage.listed(&self.shards, self.second).err().map(|gap| gap.0);
         lineage.tidy(self.second, long);
@@ -258,19 +260,19 @@ mod tests {
         let of = |name: PartitionId, at| [(name, at)].into_iter().collect::<Checkpoint>();
         let walk = of(PartitionId::new("!snapshot/1"), Position::End);
         assert!(known(&walk, ARN).unwrap().is_empty());
-        let ours = of(place::partition(ARN, "s"), Place::begin(5).position());
-        assert_eq!(known(&ours, ARN).unwrap()["s"], Known::At(Place::begin(5)));
-        assert_eq!(known(&of(place::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Known::Somewhere);
-        for other in [place::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
+        let ours = of(offset::partition(ARN, "s"), Offset::begin(5).position());
+        assert_eq!(known(&ours, ARN).unwrap()["s"], Known::At(Offset::begin(5)));
+        assert_eq!(known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Known::Somewhere);
+        for other in [offset::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
             assert_eq!(known(&of(other, Position::Start), ARN).unwrap_err().fault(), Fault::PositionLost);
         }
     }
 
     #[test]
     fn shard_not_started_within_a_day_is_a_lost_position() {
-        let begin = Place::begin(1_000);
+        let begin = Offset::begin(1_000);
         assert!(refuse_if_trimmed(&begin, 1_000 + DAY - SLACK).is_ok());
         assert_eq!(refuse_if_trimmed(&begin, 1_001 + DAY - SLACK).unwrap_err().fault(), Fault::PositionLost);
-        assert!(refuse_if_trimmed(&Place::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok());
+        assert!(refuse_if_trimmed(&Offset::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok());
     }
 }

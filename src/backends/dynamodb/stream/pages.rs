@@ -1,13 +1,13 @@
 //! Requests pages of shards, a few at the same time, each in a task of its own. So some pages arrive and are parsed
-//! while another one is sent on.
+//! while the reader passes another page to the tail.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::api::{Page, Streams, Trouble};
-use super::place::Place;
+use super::api::{Page, ReadError, Streams};
+use super::offset::Offset;
 use crate::error::{Error, Result};
 
 /// LIMIT: records of a page, set by the service.
@@ -27,7 +27,7 @@ pub(super) struct Answer {
     /// When the page was requested.
     pub(super) asked: Instant,
     pub(super) iterator: Option<String>,
-    pub(super) page: Result<Page, Trouble>,
+    pub(super) page: Result<Page, ReadError>,
 }
 
 /// The pages of one stream that were requested and have not come yet.
@@ -39,7 +39,7 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Creates the state for a stream. Its batches take `memory` bytes, and its pages may take as many again.
+    /// Creates an empty set of requests. The pages in flight may take about `memory` bytes.
     pub(super) fn new(streams: &Streams, arn: &str, memory: usize) -> Self {
         let at_once = (memory / PAGE_BYTES).clamp(1, AT_ONCE);
         Self { streams: streams.clone(), arn: arn.to_owned(), at_once, asked: JoinSet::new() }
@@ -51,8 +51,8 @@ impl Pages {
     }
 
     /// Requests the next page of a shard at the time `due`. If there is no `iterator`, first requests a new one after
-    /// `place`.
-    pub(super) fn ask(&mut self, shard: String, due: Instant, place: Place, iterator: Option<String>) {
+    /// `offset`.
+    pub(super) fn ask(&mut self, shard: String, due: Instant, offset: Offset, iterator: Option<String>) {
         let (streams, arn) = (self.streams.clone(), self.arn.clone());
         self.asked.spawn(async move {
             if due > Instant::now() + TICK {
@@ -60,9 +60,9 @@ impl Pages {
             }
             let iterator = match iterator {
                 Some(iterator) => iterator,
-                None => match streams.iterator(&arn, &shard, &place).await {
+                None => match streams.iterator(&arn, &shard, &offset).await {
                     Ok(iterator) => iterator,
-                    Err(trouble) => return Answer { shard, asked: due, iterator: None, page: Err(trouble) },
+                    Err(failure) => return Answer { shard, asked: due, iterator: None, page: Err(failure) },
                 },
             };
             let asked = Instant::now();

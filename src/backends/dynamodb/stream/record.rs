@@ -6,7 +6,7 @@
 use aws_sdk_dynamodb::types::AttributeValue;
 use aws_sdk_dynamodbstreams::types::{AttributeValue as Streamed, OperationType, Record};
 
-use super::place::Place;
+use super::offset::Offset;
 use crate::backends::dynamodb::body::{self, Attributes, DEPTH};
 use crate::backends::dynamodb::layout::Keys;
 use crate::error::{Error, Result};
@@ -20,14 +20,14 @@ const USUAL: usize = 2 << 10;
 ///
 /// # Errors
 /// Corrupt if the record is invalid, or if it does not follow the record before.
-pub fn push(record: Record, keys: &Keys, before: &Place, batch: &mut Batch, table: u16) -> Result<Place> {
+pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
     let broken = |what: &str| Error::corrupt(format!("read a record of the table's stream: {what}"));
     let said = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
     let number = said.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
     let made = said.approximate_creation_date_time;
     let second = made.as_ref().map_or(before.seen(), |made| made.secs());
-    let place = Place::after(&number, second)?;
-    if !place.follows(before) {
+    let offset = Offset::after(&number, second)?;
+    if !offset.follows(before) {
         return Err(broken("its sequence number does not follow that of the record before it"));
     }
     let at = made.map_or(0, |made| micros(made.secs(), made.subsec_nanos()));
@@ -52,8 +52,8 @@ pub fn push(record: Record, keys: &Keys, before: &Place, batch: &mut Batch, tabl
             }
         }
     }
-    batch.mark(place.position());
-    Ok(place)
+    batch.mark(offset.position());
+    Ok(offset)
 }
 
 fn micros(seconds: i64, nanos: u32) -> Micros {
@@ -64,8 +64,8 @@ fn converted(all: std::collections::HashMap<String, Streamed>, depth: u32) -> Re
     all.into_iter().map(|(name, value)| Ok((name, convert(value, depth)?))).collect()
 }
 
-/// Converts a value to the type that the table's client uses. Both clients are generated from one model, and each has
-/// types of its own.
+/// Converts a value to the type that the table's client uses. The client for streams has a separate type with the same
+/// variants.
 fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
     if depth > DEPTH {
         return Err(Error::corrupt(

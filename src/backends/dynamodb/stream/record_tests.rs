@@ -26,7 +26,7 @@ fn record(event: OperationType, number: &str, path: &str, image: &[(&str, Stream
 
 fn batch() -> (Batch, u16) {
     let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Place::begin(0).position(), Steps::Ordinal);
+    batch.begin(&PartitionId::new("p"), Offset::begin(0).position(), Steps::Ordinal);
     let table = batch.table(&Arc::default());
     (batch, table)
 }
@@ -68,10 +68,10 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
     body::encode(&item, &Keys::Teleport.names(), &mut expected).unwrap();
 
     let (mut batch, table) = batch();
-    let place = push(
+    let offset = push(
         record(OperationType::Modify, "000000000000000000017", "teleport/a", &image),
         &Keys::Teleport,
-        &Place::begin(0),
+        &Offset::begin(0),
         &mut batch,
         table,
     )
@@ -79,7 +79,7 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
     let row = batch.row(0);
     assert_eq!((row.op, row.fresh, row.key, row.body), (Op::Put, false, &b"/a"[..], &expected[..]));
     assert_eq!(row.at, 1_775_044_800_000_000);
-    assert_eq!(*batch.upto(), place.position());
+    assert_eq!(*batch.upto(), offset.position());
     assert!(!batch.is_open());
 }
 
@@ -88,7 +88,7 @@ fn raw_stream_keys_equal_scanned_keys() {
     let part = |name: &str, kind| Part { name: name.into(), kind };
     let keys = Keys::Raw(part("HashKey", 'S'), Some(part("FullPath", 'S')));
     let (mut batch, table) = batch();
-    push(record(OperationType::Insert, "1", "x", &[]), &keys, &Place::begin(0), &mut batch, table).unwrap();
+    push(record(OperationType::Insert, "1", "x", &[]), &keys, &Offset::begin(0), &mut batch, table).unwrap();
     let item = [
         ("HashKey".to_owned(), AttributeValue::S("teleport".into())),
         ("FullPath".to_owned(), AttributeValue::S("x".into())),
@@ -100,18 +100,18 @@ fn raw_stream_keys_equal_scanned_keys() {
 #[test]
 fn manual_and_expiry_removals_are_both_deletes() {
     let (mut batch, table) = batch();
-    let mut place = Place::begin(0);
+    let mut offset = Offset::begin(0);
     let mut expired = record(OperationType::Remove, "2", "teleport/b", &[]);
     expired.user_identity = Some(Identity::builder().r#type("Service").principal_id("dynamodb.amazonaws.com").build());
     let others = record(OperationType::Insert, "3", "another/cluster", &[]);
     // DynamoDB Local reports an expiry in this form.
     let local = record(OperationType::from("UNKNOWN_TO_SDK_VERSION"), "4", "teleport/c", &[]);
     for record in [record(OperationType::Remove, "1", "teleport/a", &[]), expired, others, local] {
-        place = push(record, &Keys::Teleport, &place, &mut batch, table).unwrap();
+        offset = push(record, &Keys::Teleport, &offset, &mut batch, table).unwrap();
     }
     let rows: Vec<_> = batch.rows().map(|row| (row.op, row.key.to_vec())).collect();
     assert_eq!(rows, [b"/a", b"/b", b"/c"].map(|key| (Op::Delete, key.to_vec())));
-    assert_eq!(*batch.upto(), Place::after("4", 1_775_044_800).unwrap().position());
+    assert_eq!(*batch.upto(), Offset::after("4", 1_775_044_800).unwrap().position());
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn invalid_record_is_corrupt_and_not_shown() {
         spoil(record.dynamodb.as_mut().unwrap());
         broken.push(record);
     }
-    let before = Place::after("4", 7).unwrap();
+    let before = Offset::after("4", 7).unwrap();
     for record in broken {
         let (mut batch, table) = batch();
         let error = push(record, &Keys::Teleport, &before, &mut batch, table).unwrap_err();

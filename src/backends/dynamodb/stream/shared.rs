@@ -1,4 +1,4 @@
-//! The state that a source and its running tail share: requests for the head, and what a person must fix.
+//! The state that a source and its running tail share: requests for the head, and a problem to report to the operator.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::model::Checkpoint;
 
 /// A request for the head.
-pub(super) struct Asked {
+pub(super) struct HeadRequest {
     pub(super) at: Instant,
     pub(super) answer: oneshot::Sender<Checkpoint>,
 }
@@ -19,7 +19,7 @@ pub(super) struct Asked {
 #[derive(Clone)]
 struct Running {
     number: u64,
-    questions: mpsc::UnboundedSender<Asked>,
+    head_requests: mpsc::UnboundedSender<HeadRequest>,
 }
 
 /// The state that one source and its running tail share.
@@ -40,11 +40,11 @@ impl Shared {
     }
 
     /// Registers a new tail; returns its number.
-    pub(super) fn begin(&self, questions: mpsc::UnboundedSender<Asked>) -> u64 {
+    pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<HeadRequest>) -> u64 {
         self.expect();
         // ORDERING: Relaxed: each tail only needs a number of its own.
         let number = self.tails.fetch_add(1, Ordering::Relaxed);
-        self.running.send_replace(Some(Running { number, questions }));
+        self.running.send_replace(Some(Running { number, head_requests }));
         number
     }
 
@@ -56,7 +56,7 @@ impl Shared {
             }
             ours
         });
-        self.worry(None);
+        self.set_concern(None);
     }
 
     /// Waits until the running tail has found the head, and returns the head. If this process has not opened the tail
@@ -72,7 +72,7 @@ impl Shared {
             let now = running.borrow_and_update().clone();
             if let Some(now) = now {
                 let (answer, answered) = oneshot::channel();
-                if now.questions.send(Asked { at, answer }).is_ok()
+                if now.head_requests.send(HeadRequest { at, answer }).is_ok()
                     && let Ok(head) = answered.await
                 {
                     return Ok(Some(head));
@@ -83,11 +83,11 @@ impl Shared {
         }
     }
 
-    pub(super) fn worry(&self, about: Option<String>) {
+    pub(super) fn set_concern(&self, about: Option<String>) {
         *self.concern.lock().unwrap_or_else(PoisonError::into_inner) = about;
     }
 
-    /// Returns what a person must fix; `None` if there is nothing.
+    /// Returns a problem that the operator must fix, if there is one.
     pub(crate) fn concern(&self) -> Option<String> {
         self.concern.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

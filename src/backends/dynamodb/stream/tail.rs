@@ -15,8 +15,8 @@ use crate::pool::Pool;
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(streams: &Streams, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
     let opened = super::open::open(streams, from).await?;
-    let (ask, questions) = mpsc::unbounded_channel();
+    let (ask, head_requests) = mpsc::unbounded_channel();
     let begin = Begin { streams: streams.clone(), shared: Arc::clone(shared), pool: pool.clone(), opened };
     let (number, shared) = (shared.begin(ask), Arc::clone(shared));
-    Ok(TaskTail::start(|out| Follower::new(begin, questions, out).run(), move || shared.end(number)))
+    Ok(TaskTail::start(|out| Follower::new(begin, head_requests, out).run(), move || shared.end(number)))
 }

@@ -25,25 +25,24 @@ use crate::backends::etcd::read::Reader;
 use crate::error::Result;
 use crate::source::Fut;
 
-/// How many revisions a server sends a watch at a time.
-const TOLD: i64 = 1_000;
+/// The most revisions that etcd sends to a lagging watch in one batch.
+const SERVER_BATCH: i64 = 1_000;
 /// LIMIT: watches that read ahead at the same time. Each may buffer a whole window of an HTTP/2 stream.
 const AHEAD: usize = 3;
 /// How many watches a connection has at a time. The connection must be able to buffer the data of all of them.
 pub(in crate::backends::etcd) const WATCHES: u32 = AHEAD as u32 + 2;
-/// After a watch that reads ahead has failed, this module opens no other for this long.
-const REST: Duration = Duration::from_secs(1);
+/// How long to wait before opening another read-ahead watch after one has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns the first revision of another watch, or `None` if another watch would not help. `begins` is the first
-/// revision of the last watch. The server sends that watch the next [`TOLD`] revisions at once, so another watch begins
-/// after them. It helps only if the server has that many more revisions.
+/// Returns where the next read-ahead watch starts: [`SERVER_BATCH`] revisions after `begins`, the start of the last
+/// watch. Returns `None` if the server does not have a full batch of revisions for it.
 fn next(begins: i64, newest: i64) -> Option<i64> {
-    Some(begins + TOLD).filter(|next| *next + TOLD <= newest)
+    Some(begins + SERVER_BATCH).filter(|next| *next + SERVER_BATCH <= newest)
 }
 
-/// Returns whether a stream at `place` gets ahead faster if it switches to the watch that begins at `start`.
-fn helps(start: i64, place: i64) -> bool {
-    place + 1 - start < TOLD / 2
+/// Returns whether a stream at the revision `cursor` catches up faster with the watch that begins at `start`.
+fn helps(start: i64, cursor: i64) -> bool {
+    cursor + 1 - start < SERVER_BATCH / 2
 }
 
 /// What [`Ahead::ready`] waited for.
@@ -51,7 +50,7 @@ pub(super) enum Ready {
     /// Another watch was opened, or opening it failed.
     Made(Result<(i64, Box<Link>)>),
     /// The next watch has begun to deliver, or has ended.
-    Told,
+    Delivering,
 }
 
 /// The watches that have read ahead, and wait until the stream reaches them.
@@ -59,32 +58,32 @@ pub(super) struct Ahead {
     /// The watches in order, each with its first revision.
     links: VecDeque<(i64, Box<Link>)>,
     making: Option<Fut<'static, (i64, Box<Link>)>>,
-    rests: Instant,
+    paused_until: Instant,
 }
 
 impl Ahead {
-    /// Creates the state without any watch. Opens none before `rests`.
-    pub(super) fn new(rests: Instant) -> Self {
-        Self { links: VecDeque::new(), making: None, rests }
+    /// Creates an empty set of watches. No watch is opened before the time `paused_until`.
+    pub(super) fn new(paused_until: Instant) -> Self {
+        Self { links: VecDeque::new(), making: None, paused_until }
     }
 
     /// Begins to open another watch if that helps. The stream reads `link`, and the server is at revision `newest`.
     pub(super) fn consider(&mut self, now: Instant, reader: &Reader, link: &Link, newest: i64) {
-        if self.making.is_some() || self.links.len() >= AHEAD || now < self.rests {
+        if self.making.is_some() || self.links.len() >= AHEAD || now < self.paused_until {
             return;
         }
-        let begins = self.links.back().map_or(link.assembler.place() + 1, |(start, _)| *start);
+        let begins = self.links.back().map_or(link.assembler.cursor() + 1, |(start, _)| *start);
         let Some(start) = next(begins, newest) else { return };
         let made = link.again(reader, start - 1);
         self.making = Some(Box::pin(async move { Ok((start, made.await?)) }));
     }
 
     /// Waits for one of two events. If a watch was opened, call [`Ahead::take`]. If the next watch for a stream at
-    /// `place` has begun to deliver, call [`Ahead::turn`]. Cancel-safe.
-    pub(super) async fn ready(&mut self, place: i64) -> Ready {
+    /// `cursor` has begun to deliver, call [`Ahead::turn`]. Cancel-safe.
+    pub(super) async fn ready(&mut self, cursor: i64) -> Ready {
         let Self { links, making, .. } = self;
-        let told = async {
-            match links.front_mut().filter(|(start, _)| *start <= place + 1) {
+        let delivering = async {
+            match links.front_mut().filter(|(start, _)| *start <= cursor + 1) {
                 // `turn` repeats this call, and handles its error.
                 Some((_, link)) => drop(link.begins().await),
                 None => pending().await,
@@ -92,7 +91,7 @@ impl Ahead {
         };
         tokio::select! {
             made = poll(making) => Ready::Made(made),
-            () = told => Ready::Told,
+            () = delivering => Ready::Delivering,
         }
     }
 
@@ -103,25 +102,25 @@ impl Ahead {
             Ok(made) => self.links.push_back(made),
             Err(error) => {
                 tracing::debug!(%error, "could not open a watch that reads ahead");
-                *self = Self::new(now + REST);
+                *self = Self::new(now + RETRY_PAUSE);
             }
         }
     }
 
-    /// Returns the watch to which a stream at `place` must switch now, if one has begun to deliver.
-    pub(super) fn turn(&mut self, now: Instant, place: i64) -> Option<Box<Link>> {
-        while self.links.front().is_some_and(|(start, _)| !helps(*start, place)) {
+    /// Returns the watch to which a stream at `cursor` must switch now, if one has begun to deliver.
+    pub(super) fn turn(&mut self, now: Instant, cursor: i64) -> Option<Box<Link>> {
+        while self.links.front().is_some_and(|(start, _)| !helps(*start, cursor)) {
             self.links.pop_front();
         }
-        let (_, link) = self.links.front_mut().filter(|(start, _)| *start <= place + 1)?;
+        let (_, link) = self.links.front_mut().filter(|(start, _)| *start <= cursor + 1)?;
         if let Err(error) = link.begins().now_or_never()? {
-            tracing::debug!(%error, place, "dropped a watch that was to read ahead");
-            *self = Self::new(now + REST);
+            tracing::debug!(%error, place = cursor, "dropped a read-ahead watch that failed");
+            *self = Self::new(now + RETRY_PAUSE);
             return None;
         }
         let (start, mut link) = self.links.pop_front()?;
-        tracing::debug!(start, place, "switched to a watch that has read ahead");
-        link.assembler.skip_to(place);
+        tracing::debug!(start, place = cursor, "switched to a watch that has read ahead");
+        link.assembler.skip_to(cursor);
         Some(link)
     }
 }

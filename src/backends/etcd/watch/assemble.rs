@@ -4,11 +4,12 @@
 //! it is marked as a fragment. The last revision of a fragment continues in the next answer, and is held until it is
 //! whole.
 //!
-//! An answer without events names the server's revision. If the server keeps such answers in order with events, that
-//! revision is a position; if not, the answer is only a sign of life.
+//! An answer without events names the server's revision. If the server sends such answers in order with events, the
+//! stream can resume from that revision. Otherwise the answer is only a keepalive.
 //!
-//! Events that were delivered before are dropped: a member that was away may send them again (etcd#15271, #20221). If
-//! all keys are watched, each revision follows the one before it, and a missing one was lost on the way (etcd#17529).
+//! Events that were delivered before are dropped: a member that was disconnected may send them again (etcd#15271,
+//! #20221). If all keys are watched, each revision follows the one before it, and a missing one was lost on the way
+//! (etcd#17529).
 
 use etcd_client::proto::{PbEvent, PbWatchResponse};
 
@@ -18,9 +19,9 @@ use crate::error::{Error, Result};
 /// transaction, by default at 1.5 MiB. A transaction beyond our limit is an error.
 const HELD_MAX: usize = 128 << 20;
 
-/// What an answer means.
+/// What a response of the watch means for the stream.
 #[derive(Debug, PartialEq)]
-pub enum Came {
+pub enum Update {
     /// The watch was created.
     Created,
     /// The watch is alive. The answer says nothing else.
@@ -35,11 +36,11 @@ pub enum Came {
     Refused(String),
 }
 
-/// Puts the answers of one watch together.
+/// Joins the responses of one watch into whole revisions.
 #[derive(Debug)]
 pub struct Assembler {
     /// The last revision that was delivered whole.
-    place: i64,
+    cursor: i64,
     /// Whether the stream can continue from the revision in an answer without events.
     in_order: bool,
     /// Whether all keys are watched, so that no revision may be missing.
@@ -49,20 +50,20 @@ pub struct Assembler {
 }
 
 impl Assembler {
-    /// Creates an assembler for a watch that begins after the revision `place`. `in_order`: the stream can continue
+    /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the stream can continue
     /// from the revision in an answer without events. `dense`: all keys are watched.
-    pub fn new(place: i64, in_order: bool, dense: bool) -> Self {
-        Self { place, in_order, dense, held: Vec::new(), bytes: 0 }
+    pub fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
+        Self { cursor, in_order, dense, held: Vec::new(), bytes: 0 }
     }
 
     /// Returns the last revision that was delivered whole.
-    pub fn place(&self) -> i64 {
-        self.place
+    pub fn cursor(&self) -> i64 {
+        self.cursor
     }
 
-    /// Skips everything up to the revision `place`, because another watch delivered it.
-    pub fn skip_to(&mut self, place: i64) {
-        self.place = self.place.max(place);
+    /// Skips everything up to the revision `cursor`, because another watch delivered it.
+    pub fn skip_to(&mut self, cursor: i64) {
+        self.cursor = self.cursor.max(cursor);
     }
 
     /// Takes the next answer of the watch, and returns what it means.
@@ -70,23 +71,23 @@ impl Assembler {
     /// # Errors
     /// Transient when answers are out of order or one is missing: the caller must open another watch. Rejected for a
     /// revision that is too large.
-    pub fn take(&mut self, answer: PbWatchResponse) -> Result<Came> {
+    pub fn take(&mut self, answer: PbWatchResponse) -> Result<Update> {
         if answer.compact_revision > 0 {
-            return Ok(Came::Compacted(answer.compact_revision));
+            return Ok(Update::Compacted(answer.compact_revision));
         }
         if answer.canceled {
-            return Ok(Came::Refused(answer.cancel_reason));
+            return Ok(Update::Refused(answer.cancel_reason));
         }
         if answer.created {
-            return Ok(Came::Created);
+            return Ok(Update::Created);
         }
         if answer.events.is_empty() {
             let at = answer.header.map_or(0, |header| header.revision);
-            if self.in_order && self.held.is_empty() && !answer.fragment && at > self.place {
-                self.place = at;
-                return Ok(Came::Quiet(at));
+            if self.in_order && self.held.is_empty() && !answer.fragment && at > self.cursor {
+                self.cursor = at;
+                return Ok(Update::Quiet(at));
             }
-            return Ok(Came::Alive);
+            return Ok(Update::Alive);
         }
         for event in answer.events {
             self.hold(event)?;
@@ -103,22 +104,22 @@ impl Assembler {
         self.bytes = self.held.iter().map(size).sum();
         Ok(match events.last().map(revision) {
             Some(last) => {
-                self.place = last;
-                Came::Revisions(events, last)
+                self.cursor = last;
+                Update::Revisions(events, last)
             }
-            None => Came::Alive,
+            None => Update::Alive,
         })
     }
 
     fn hold(&mut self, event: PbEvent) -> Result<()> {
         let at = revision(&event);
-        if at <= self.place {
+        if at <= self.cursor {
             return Ok(());
         }
         if self.held.last().is_some_and(|last| revision(last) > at) {
             return Err(Error::transient("follow an etcd cluster: the watch delivered revisions out of order"));
         }
-        if self.dense && at > self.held.last().map_or(self.place, revision) + 1 {
+        if self.dense && at > self.held.last().map_or(self.cursor, revision) + 1 {
             return Err(Error::transient(format!(
                 "follow an etcd cluster: the watch left out changes before revision {at}"
             )));
@@ -165,9 +166,9 @@ mod tests {
         PbWatchResponse { header: Some(header), watch_id: -1, ..PbWatchResponse::default() }
     }
 
-    fn given(came: &Came) -> Vec<i64> {
-        match came {
-            Came::Revisions(events, last) => {
+    fn given(update: &Update) -> Vec<i64> {
+        match update {
+            Update::Revisions(events, last) => {
                 assert_eq!(events.last().map(revision), Some(*last));
                 events.iter().map(revision).collect()
             }
@@ -179,34 +180,38 @@ mod tests {
     fn revision_is_held_until_it_is_complete() {
         let mut assembler = Assembler::new(3, true, false);
         assert_eq!(given(&assembler.take(answer(&[4, 4, 5], true)).unwrap()), [4, 4]);
-        assert_eq!(assembler.place(), 4);
+        assert_eq!(assembler.cursor(), 4);
         assert!(given(&assembler.take(answer(&[5, 5], true)).unwrap()).is_empty());
         assert_eq!(
             assembler.take(quiet(9)).unwrap(),
-            Came::Alive,
+            Update::Alive,
             "progress must not count while a revision is incomplete"
         );
         assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [5, 5, 5, 5, 6]);
-        assert_eq!(assembler.take(quiet(9)).unwrap(), Came::Quiet(9));
-        assert_eq!(assembler.place(), 9);
+        assert_eq!(assembler.take(quiet(9)).unwrap(), Update::Quiet(9));
+        assert_eq!(assembler.cursor(), 9);
     }
 
     #[test]
     fn progress_moves_the_position_only_on_safe_servers() {
         let mut unsafe_server = Assembler::new(3, false, false);
-        assert_eq!(unsafe_server.take(quiet(9)).unwrap(), Came::Alive);
+        assert_eq!(unsafe_server.take(quiet(9)).unwrap(), Update::Alive);
         assert_eq!(given(&unsafe_server.take(answer(&[5], false)).unwrap()), [5]);
         let mut safe = Assembler::new(3, true, false);
-        assert_eq!(safe.take(quiet(3)).unwrap(), Came::Alive);
-        assert_eq!(safe.take(quiet(2)).unwrap(), Came::Alive, "an answer from a member that is behind must not count");
-        assert_eq!(safe.take(PbWatchResponse { created: true, ..quiet(8) }).unwrap(), Came::Created);
-        assert_eq!(safe.place(), 3);
+        assert_eq!(safe.take(quiet(3)).unwrap(), Update::Alive);
+        assert_eq!(
+            safe.take(quiet(2)).unwrap(),
+            Update::Alive,
+            "an answer from a member that is behind must not count"
+        );
+        assert_eq!(safe.take(PbWatchResponse { created: true, ..quiet(8) }).unwrap(), Update::Created);
+        assert_eq!(safe.cursor(), 3);
     }
 
     #[test]
     fn repeated_revisions_are_dropped() {
         let mut assembler = Assembler::new(5, true, false);
-        assert_eq!(assembler.take(answer(&[3, 4, 5], false)).unwrap(), Came::Alive);
+        assert_eq!(assembler.take(answer(&[3, 4, 5], false)).unwrap(), Update::Alive);
         assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [6]);
         assert_eq!(assembler.take(answer(&[8, 7], false)).unwrap_err().fault(), crate::error::Fault::Transient);
     }
@@ -218,16 +223,16 @@ mod tests {
         assert!(given(&assembler.take(answer(&[7, 8, 8], true)).unwrap()).is_empty());
         assert_eq!(given(&assembler.take(answer(&[8, 9], false)).unwrap()), [8, 8, 8, 9]);
         assert_eq!(assembler.take(answer(&[11], false)).unwrap_err().fault(), crate::error::Fault::Transient);
-        assert_eq!(assembler.place(), 9, "the next watch must continue after the last complete revision");
+        assert_eq!(assembler.cursor(), 9, "the next watch must continue after the last complete revision");
     }
 
     #[test]
     fn canceled_watch_reports_its_reason() {
         let mut assembler = Assembler::new(5, true, false);
         let compacted = PbWatchResponse { canceled: true, compact_revision: 9, ..PbWatchResponse::default() };
-        assert_eq!(assembler.take(compacted).unwrap(), Came::Compacted(9));
+        assert_eq!(assembler.take(compacted).unwrap(), Update::Compacted(9));
         let denied = PbWatchResponse { canceled: true, created: true, cancel_reason: "no".into(), ..quiet(1) };
-        assert_eq!(assembler.take(denied).unwrap(), Came::Refused("no".into()));
+        assert_eq!(assembler.take(denied).unwrap(), Update::Refused("no".into()));
     }
 
     proptest! {
@@ -244,8 +249,8 @@ mod tests {
                 let to = (from + size).min(all.len());
                 // The server marks an answer as a fragment if it ends within a revision.
                 let within = all.get(to).is_some_and(|next| *next == all[to - 1]);
-                let came = assembler.take(answer(&all[from..to], within)).unwrap();
-                let part = given(&came);
+                let update = assembler.take(answer(&all[from..to], within)).unwrap();
+                let part = given(&update);
                 if let Some(last) = part.last() {
                     let whole = got.len() + part.len();
                     prop_assert!(all.get(whole).is_none_or(|next| next > last), "a revision must not be split");

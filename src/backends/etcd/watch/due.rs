@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use crate::backends::etcd::lease::Ends;
 use crate::model::Micros;
 
-/// LIMIT: leases that are tracked, some 150 bytes each. Of up to as many further leases, only the ids are kept. These
-/// count as overdue until tracked leases end and make room.
-const MOST: usize = 200_000;
+/// LIMIT: leases that are tracked, some 150 bytes each. Beyond that, the same number of leases can wait in a queue of
+/// ids. They count as overdue until there is room to track them.
+const MAX_TRACKED: usize = 200_000;
 /// LIMIT: no lease is read more often than this, however short it is.
-const LEAST: Duration = Duration::from_millis(500);
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a lease is remembered after its end, because a new leader may restart it. An election takes less time.
 const GONE: Duration = Duration::from_secs(10);
 
@@ -28,16 +28,16 @@ const GONE: Duration = Duration::from_secs(10);
 pub struct Due {
     leases: HashMap<i64, Lease>,
     order: BTreeSet<(Instant, i64)>,
-    /// Leases that are not tracked, because there are already [`MOST`].
+    /// Leases that are not tracked, because there are already [`MAX_TRACKED`].
     beyond: BTreeSet<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     /// The end that the stream last delivered with all keys of the lease.
-    told: Ends,
+    delivered: Ends,
     due: Instant,
-    /// When a third of the lease's remaining time is left.
+    /// When the lease becomes overdue: after two thirds of the time that it had left at the last read.
     late: Instant,
     /// Whether the lease had ended at the last answer.
     gone: bool,
@@ -45,24 +45,25 @@ struct Lease {
 
 impl Due {
     /// Notes that the stream delivers one key of the lease, with the expiry `ends`.
-    pub fn told(&mut self, lease: i64, ends: Ends, now: Instant, wall: Micros) {
+    pub fn delivered(&mut self, lease: i64, ends: Ends, now: Instant, wall: Micros) {
         match self.leases.get(&lease) {
             // The stream has not delivered the lease's other keys with this end yet.
-            Some(known) if known.told != ends => self.set(lease, Lease { due: now, ..*known }),
+            Some(known) if known.delivered != ends => self.set(lease, Lease { due: now, ..*known }),
             Some(_) => {}
-            None if self.leases.len() >= MOST => {
-                if self.beyond.len() < MOST {
+            None if self.leases.len() >= MAX_TRACKED => {
+                if self.beyond.len() < MAX_TRACKED {
                     self.beyond.insert(lease);
                 }
             }
             None => {
                 let (due, late) = plan(ends, now, wall);
-                self.set(lease, Lease { told: ends, due, late, gone: ends == Ends::Gone });
+                self.set(lease, Lease { delivered: ends, due, late, gone: ends == Ends::Gone });
             }
         }
     }
 
-    /// Takes some leases that are due. The caller must pass each to [`Due::answered`] or [`Due::failed`].
+    /// Takes up to `most` leases that are due to be read. The caller must pass each to [`Due::answered`] or
+    /// [`Due::failed`].
     pub fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
         let due: Vec<i64> =
             self.order.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, lease)| *lease).collect();
@@ -74,8 +75,8 @@ impl Due {
         due
     }
 
-    /// Notes when a lease from [`Due::take`] ends. Returns true if the stream delivered another end, so that it must
-    /// deliver all of the lease's keys again.
+    /// Records the end of a lease from [`Due::take`]. Returns true if that end has changed: the stream must then
+    /// deliver all keys of the lease again.
     pub fn answered(&mut self, lease: i64, ends: Ends, now: Instant, wall: Micros) -> bool {
         let Some(known) = self.leases.get(&lease).copied() else { return false };
         if ends == Ends::Gone {
@@ -87,8 +88,8 @@ impl Due {
             return false;
         }
         let (due, late) = plan(ends, now, wall);
-        self.set(lease, Lease { told: ends, due, late, gone: false });
-        instant(known.told) != instant(ends)
+        self.set(lease, Lease { delivered: ends, due, late, gone: false });
+        instant(known.delivered) != instant(ends)
     }
 
     /// Notes that the cluster did not answer for a lease from [`Due::take`].
@@ -120,15 +121,15 @@ impl Due {
 
     /// Returns how many tracked leases will be overdue at `at` if they are not read again before.
     pub fn late(&self, at: Instant) -> usize {
-        self.leases.values().filter(|lease| lease.late < at && lease.told != Ends::Gone).count()
+        self.leases.values().filter(|lease| lease.late < at && lease.delivered != Ends::Gone).count()
     }
 
-    /// Drops a lease that is gone, which makes room for one beyond [`MOST`].
+    /// Drops a lease that is gone, which makes room for one beyond [`MAX_TRACKED`].
     fn forget(&mut self, lease: i64, now: Instant) {
         self.leases.remove(&lease);
         if let Some(next) = self.beyond.pop_first() {
             // `Ends::Gone` differs from every real end, so the stream will deliver all keys of this lease.
-            self.set(next, Lease { told: Ends::Gone, due: now, late: now + GONE, gone: false });
+            self.set(next, Lease { delivered: Ends::Gone, due: now, late: now + GONE, gone: false });
         }
     }
 
@@ -155,7 +156,7 @@ fn plan(ends: Ends, now: Instant, wall: Micros) -> (Instant, Instant) {
     };
     // LIMIT: even a lease of many years is read once a day. An `Instant` could not express a time that far away.
     let left = left.min(Duration::from_secs(2 * 86_400));
-    (now + (left / 2).max(LEAST), now + (left / 3 * 2).max(2 * LEAST))
+    (now + (left / 2).max(MIN_INTERVAL), now + (left / 3 * 2).max(2 * MIN_INTERVAL))
 }
 
 #[cfg(test)]
@@ -175,7 +176,7 @@ mod tests {
     #[test]
     fn lease_is_read_again_at_half_of_its_time() {
         let (mut due, begin) = (Due::default(), Instant::now());
-        due.told(7, at(60), begin, T);
+        due.delivered(7, at(60), begin, T);
         assert!(due.take(begin + secs(29), 9).is_empty());
         assert_eq!(due.next(), Some(begin + secs(30)));
         assert_eq!(due.take(begin + secs(30), 9), [7]);
@@ -195,10 +196,10 @@ mod tests {
     #[test]
     fn changed_lease_end_is_read_again_for_all_its_keys() {
         let (mut due, begin) = (Due::default(), Instant::now());
-        due.told(7, at(60), begin, T);
-        due.told(7, at(60), begin, T);
+        due.delivered(7, at(60), begin, T);
+        due.delivered(7, at(60), begin, T);
         assert_eq!(due.next(), Some(begin + secs(30)));
-        due.told(7, at(90), begin + secs(1), T);
+        due.delivered(7, at(90), begin + secs(1), T);
         assert_eq!(due.take(begin + secs(1), 9), [7]);
         assert!(due.answered(7, at(90), begin + secs(1), T), "the other keys must get the new end, too");
         assert!(!due.answered(8, at(90), begin, T), "an unknown lease must be ignored");
@@ -207,7 +208,7 @@ mod tests {
     #[test]
     fn ended_lease_is_checked_once_more_then_forgotten() {
         let (mut due, begin) = (Due::default(), Instant::now());
-        due.told(7, at(1), begin, T);
+        due.delivered(7, at(1), begin, T);
         let mut now = begin + secs(5);
         assert_eq!(due.take(now, 9), [7]);
         assert!(!due.answered(7, Ends::Gone, now, T));
@@ -224,7 +225,7 @@ mod tests {
         assert!(!due.answered(7, Ends::Gone, now, T));
         assert_eq!(due.next(), None, "the lease must be forgotten");
         // The stream delivers the keys of a lease that a new leader extended.
-        due.told(8, Ends::Gone, begin, T);
+        due.delivered(8, Ends::Gone, begin, T);
         due.all(begin);
         assert_eq!(due.take(begin, 9), [8]);
         assert!(due.answered(8, at(60), begin, T));
@@ -233,9 +234,9 @@ mod tests {
     #[test]
     fn leases_beyond_the_limit_are_overdue_until_there_is_room() {
         let (mut due, begin) = (Due::default(), Instant::now());
-        due.told(0, at(1), begin, T);
-        for lease in (1..=MOST as i64).chain([MOST as i64]) {
-            due.told(lease, at(600), begin, T);
+        due.delivered(0, at(1), begin, T);
+        for lease in (1..=MAX_TRACKED as i64).chain([MAX_TRACKED as i64]) {
+            due.delivered(lease, at(600), begin, T);
         }
         assert_eq!(due.overdue(begin), 1, "a lease must count once, however many keys it has");
         let (ended, now) = (begin + secs(1), begin + secs(1) + GONE);
@@ -244,15 +245,15 @@ mod tests {
             due.answered(0, Ends::Gone, asked, T);
         }
         assert_eq!(due.overdue(now), 0);
-        assert_eq!(due.take(now, 9), [MOST as i64]);
-        assert!(due.answered(MOST as i64, at(600), now, T), "its keys must get the new end");
+        assert_eq!(due.take(now, 9), [MAX_TRACKED as i64]);
+        assert!(due.answered(MAX_TRACKED as i64, at(600), now, T), "its keys must get the new end");
     }
 
     #[test]
     fn election_makes_all_leases_due_within_the_budget() {
         let (mut due, begin) = (Due::default(), Instant::now());
         for lease in 0..10 {
-            due.told(lease, at(600), begin, T);
+            due.delivered(lease, at(600), begin, T);
         }
         assert!(due.take(begin, 99).is_empty());
         due.all(begin);

@@ -1,10 +1,10 @@
 //! The task that follows a cluster. It turns answers of the watch and rows of renewed leases into batches, and opens
 //! another watch when one is lost.
 //!
-//! A mark is a position from which a tail can resume. Invariant: each mark follows a whole revision, a progress
-//! notification that the server keeps in order, or a row of a renewed lease. The task begins a batch only when it has
-//! something to deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the
-//! task, and that time does not count as silence of the watch.
+//! A mark is a position from which a tail can resume. Invariant: the task sets a mark only after a whole revision, a
+//! reliable progress notification, or a row of a renewed lease. The task begins a batch only when it has something to
+//! deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the task, and that
+//! time does not count as silence of the watch.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -19,15 +19,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::ahead::{Ahead, Ready};
-use super::assemble::Came;
-use super::health::{Health, Say};
+use super::assemble::Update;
+use super::health::{Action, Health};
 use super::link::{Link, compacted, refused};
 use super::poll;
 use super::refresh::{Refresh, Rows};
 use super::shared::Shared;
-use super::tail::another;
+use super::tail::reopen;
 use crate::backends::etcd::lease::{self, Ends};
-use crate::backends::etcd::place;
+use crate::backends::etcd::position;
 use crate::backends::etcd::read::Reader;
 use crate::backoff::Backoff;
 use crate::error::{Error, Fault, Result};
@@ -37,14 +37,13 @@ use crate::source::Fut;
 use crate::telemetry::{self, names};
 
 /// LIMIT: how long the task tries to open another watch before it tells the consumer that the cluster does not answer.
-const AWAY: Duration = Duration::from_secs(15);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
-/// LIMIT: how long driftless may stop reading a watch because the consumer is slow. To catch up, the member reads all
-/// missing revisions at once, and accepts no writes meanwhile. So after this time the task opens another watch, or ends
-/// the stream if too many revisions are missing.
+/// LIMIT: how long a slow consumer may block the watch. After that, the task reopens the watch, or fails if it is too
+/// far behind. The reason: a member accepts no writes while it reads the backlog of a watch.
 const STALLED: Duration = Duration::from_secs(60);
-/// etcd's number for an event that writes a key. `DELETE` is the number for one that deletes it.
+/// etcd's codes for the two event types.
 const PUT: i32 = 0;
 const DELETE: i32 = 1;
 
@@ -61,7 +60,7 @@ pub(super) struct Follower {
     link: Link,
     ahead: Ahead,
     health: Health,
-    /// The newest revision that an answer has named.
+    /// The highest revision seen in a response of the watch.
     newest: i64,
     wanted: watch::Receiver<i64>,
     looking: Option<Fut<'static, (u64, i64)>>,
@@ -71,7 +70,7 @@ pub(super) struct Follower {
     batch: Option<Batch>,
     /// The position at which the next batch begins.
     base: Position,
-    /// The time in the last position after a renewed lease, see [`place::between`].
+    /// The time in the last position after a renewed lease, see [`position::between`].
     stamp: Micros,
     counted: Instant,
     /// Whether the consumer paused for longer than [`STALLED`].
@@ -96,17 +95,17 @@ impl Follower {
         let now = Instant::now();
         shared.complain(link.complaint.clone());
         Self {
-            health: Health::new(now, link.assembler.place(), link.answering, link.reaching),
+            health: Health::new(now, link.assembler.cursor(), link.answering, link.reaching),
             newest: 0,
             wanted: shared.wanted(),
-            refresh: Refresh::new(&reader, half.then(|| link.assembler.place())),
+            refresh: Refresh::new(&reader, half.then(|| link.assembler.cursor())),
             term: reader.leases.term(),
-            partition: place::partition(cluster),
+            partition: position::partition(cluster),
             table: Arc::default(),
             looking: None,
             batch: None,
             // Positions must never go back, even if the clock was set back.
-            stamp: place::time(&from),
+            stamp: position::time(&from),
             base: from,
             counted: now,
             stalled: false,
@@ -132,14 +131,14 @@ impl Follower {
     async fn follow(&mut self) -> Result<Infallible> {
         // Send the consumer a position at once, because the cluster may stay quiet forever.
         let stands = self.base.clone();
-        self.begun().await.mark(stands);
+        self.current_batch().await.mark(stands);
         loop {
             self.step().await?;
         }
     }
 
     async fn step(&mut self) -> Result<()> {
-        self.hand_on().await?;
+        self.send_batch().await?;
         if std::mem::take(&mut self.stalled) {
             return self.reconnect(&Error::transient("driftless has not read from the watch for a minute")).await;
         }
@@ -152,20 +151,20 @@ impl Follower {
             self.refresh.begin(now);
         }
         let mut until = self.refresh.next(now).map_or(self.counted, |due| due.min(self.counted));
-        match self.health.say(now) {
-            Say::Wait(due) => until = until.min(due),
-            Say::Ask => self.ask(now).await,
-            Say::GiveUp(why) => return self.reconnect(&Error::transient(why)).await,
+        match self.health.next_action(now) {
+            Action::Wait(due) => until = until.min(due),
+            Action::Ask => self.ask(now).await,
+            Action::GiveUp(why) => return self.reconnect(&Error::transient(why)).await,
         }
-        let place = self.link.assembler.place();
+        let cursor = self.link.assembler.cursor();
         tokio::select! {
             answer = self.link.next() => self.answered(answer).await?,
             found = self.refresh.found() => {
-                if let Some(rows) = self.refresh.take(found, self.link.assembler.place())? {
-                    self.enter(rows).await?;
+                if let Some(rows) = self.refresh.take(found, self.link.assembler.cursor())? {
+                    self.push_renewed(rows).await?;
                 }
                 if self.refresh.is_settled() {
-                    self.hand_on().await?;
+                    self.send_batch().await?;
                     self.shared.settle(self.tail);
                 }
             }
@@ -177,9 +176,9 @@ impl Follower {
                     _ => {}
                 }
             }
-            ready = self.ahead.ready(place) => match ready {
+            ready = self.ahead.ready(cursor) => match ready {
                 Ready::Made(made) => self.ahead.take(made, Instant::now()),
-                Ready::Told => self.change_over(Instant::now()),
+                Ready::Delivering => self.change_over(Instant::now()),
             },
             changed = self.wanted.changed() => {
                 drop(changed);
@@ -192,12 +191,12 @@ impl Follower {
         Ok(())
     }
 
-    /// Takes an answer of the watch, and those that have already arrived after it, into the same batch.
+    /// Adds a response of the watch to the batch, and then any further responses that have already arrived.
     async fn answered(&mut self, answer: Result<PbWatchResponse>) -> Result<()> {
         let mut next = Some(answer);
         while let Some(answer) = next.take() {
-            match answer.and_then(|answer| self.hear(answer)) {
-                Ok(came) => self.take(came).await?,
+            match answer.and_then(|answer| self.assemble(answer)) {
+                Ok(update) => self.take(update).await?,
                 Err(error) => return self.lost(error).await,
             }
             if self.batch.as_ref().is_some_and(|batch| batch.bytes() < self.pool.batch_bytes()) {
@@ -207,22 +206,22 @@ impl Follower {
         Ok(())
     }
 
-    /// Passes an answer to the assembler, which puts it together with those before it.
-    fn hear(&mut self, answer: PbWatchResponse) -> Result<Came> {
-        self.reader.leases.heard_of(answer.header.as_ref().map_or(0, |header| header.raft_term));
+    /// Passes a response to the assembler, and updates the watch's health and the read-ahead watches.
+    fn assemble(&mut self, answer: PbWatchResponse) -> Result<Update> {
+        self.reader.leases.observe_term(answer.header.as_ref().map_or(0, |header| header.raft_term));
         let newest = answer.header.as_ref().map_or(0, |header| header.revision);
-        let came = self.link.assembler.take(answer)?;
-        let (now, place) = (Instant::now(), self.link.assembler.place());
-        self.health.heard(now, place);
+        let update = self.link.assembler.take(answer)?;
+        let (now, cursor) = (Instant::now(), self.link.assembler.cursor());
+        self.health.on_answer(now, cursor);
         self.newest = self.newest.max(newest);
         self.change_over(now);
         self.ahead.consider(now, &self.reader, &self.link, newest);
-        Ok(came)
+        Ok(update)
     }
 
     /// Switches to a watch that has read ahead, if the stream has reached the start of that watch.
     fn change_over(&mut self, now: Instant) {
-        if let Some(link) = self.ahead.turn(now, self.link.assembler.place()) {
+        if let Some(link) = self.ahead.turn(now, self.link.assembler.cursor()) {
             self.link = *link;
         }
     }
@@ -235,29 +234,29 @@ impl Follower {
         gauge!(names::LEASES_OVERDUE, "stream" => self.reader.cluster.options().stream.clone()).set(overdue as f64);
     }
 
-    async fn take(&mut self, came: Came) -> Result<()> {
-        match came {
-            Came::Created | Came::Alive => Ok(()),
-            Came::Quiet(revision) => {
-                self.begun().await.mark(place::position(revision));
+    async fn take(&mut self, update: Update) -> Result<()> {
+        match update {
+            Update::Created | Update::Alive => Ok(()),
+            Update::Quiet(revision) => {
+                self.current_batch().await.mark(position::position(revision));
                 Ok(())
             }
-            Came::Revisions(events, _) => self.events(events).await,
-            Came::Compacted(revision) => {
-                let place = self.link.assembler.place();
-                match revision > place + 1 {
-                    true => Err(compacted(place, revision)),
+            Update::Revisions(events, _) => self.events(events).await,
+            Update::Compacted(revision) => {
+                let cursor = self.link.assembler.cursor();
+                match revision > cursor + 1 {
+                    true => Err(compacted(cursor, revision)),
                     // This watch was opened to read ahead. Since then the cluster has compacted revisions that the
                     // stream has already passed.
-                    false => self.reconnect(&compacted(place, revision)).await,
+                    false => self.reconnect(&compacted(cursor, revision)).await,
                 }
             }
-            Came::Refused(why) => self.lost(refused(&why)).await,
+            Update::Refused(why) => self.lost(refused(&why)).await,
         }
     }
 
-    /// Asks the watch how far it is. Also asks the cluster for its newest revision, unless the watch is known to be
-    /// behind.
+    /// Requests a progress notification from the watch. Also asks the cluster for its newest revision, unless the watch
+    /// is known to be behind.
     async fn ask(&mut self, now: Instant) {
         // If the watch has ended, this fails, and its next answer says so.
         drop(self.link.requests.request_progress().await);
@@ -290,24 +289,24 @@ impl Follower {
     /// Opens another watch, at another peer if there is one.
     async fn reconnect(&mut self, why: &Error) -> Result<()> {
         telemetry::watch_lost(&self.reader.cluster.options().stream, why);
-        self.hand_on().await?;
+        self.send_batch().await?;
         self.ahead = Ahead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
-        let (begun, place) = (Instant::now(), self.link.assembler.place());
+        let (begun, cursor) = (Instant::now(), self.link.assembler.cursor());
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
         loop {
-            match Box::pin(another(&self.reader, self.cluster, place)).await {
+            match Box::pin(reopen(&self.reader, self.cluster, cursor)).await {
                 Ok(link) => {
                     // This machine may have slept, and its clock with it, so all leases are read again.
                     self.refresh.due.all(Instant::now());
                     self.shared.complain(link.complaint.clone());
                     let now = Instant::now();
-                    self.health = Health::new(now, place, link.answering, link.reaching);
+                    self.health = Health::new(now, cursor, link.answering, link.reaching);
                     self.health.want(now, *self.wanted.borrow());
                     self.link = link;
                     return Ok(());
                 }
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < AWAY => {
+                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < RECONNECT_TIMEOUT => {
                     if self.out.is_closed() {
                         return Err(Error::stopped());
                     }
@@ -326,10 +325,10 @@ impl Follower {
             kv.map(|kv| kv.lease)
         };
         let leases: BTreeSet<i64> = events.iter().filter_map(leased).collect();
-        let ends = self.reader.leases.ends_within(&leases, AWAY).await?;
+        let ends = self.reader.leases.ends_within(&leases, RECONNECT_TIMEOUT).await?;
         let (now, at) = (Instant::now(), lease::wall()?);
         for (lease, ends) in &ends {
-            self.refresh.due.told(*lease, *ends, now, at);
+            self.refresh.due.delivered(*lease, *ends, now, at);
         }
         let newest = self.newest.max(*self.wanted.borrow());
         let mut unreadable = 0;
@@ -345,10 +344,10 @@ impl Follower {
             }
             let whole = events.peek().and_then(|next| next.kv.as_ref()).is_none_or(|next| next.mod_revision > revision);
             if whole {
-                self.begun().await.mark(place::position(revision));
+                self.current_batch().await.mark(position::position(revision));
             }
             if self.is_full() {
-                self.hand_on().await?;
+                self.send_batch().await?;
             }
         }
         self.reader.left_out(unreadable);
@@ -366,7 +365,7 @@ impl Follower {
         };
         let (keys, table) = (Arc::clone(&self.reader.keys), Arc::clone(&self.table));
         let Some(key) = keys.key(&kv.key) else { return Ok(0) };
-        let batch = self.begun().await;
+        let batch = self.current_batch().await;
         let table = batch.table(&table);
         match readable {
             true => batch.push(Op::Put, kv.version == 1, table, key, &body, at),
@@ -375,10 +374,10 @@ impl Follower {
         Ok(u64::from(kind == PUT && !readable))
     }
 
-    /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark, so that it does not
-    /// count as a change of the next transaction.
-    async fn enter(&mut self, found: Rows) -> Result<()> {
-        let (at, revision) = (lease::wall()?, self.link.assembler.place());
+    /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark (resume position), so
+    /// that it does not count as part of the next transaction.
+    async fn push_renewed(&mut self, found: Rows) -> Result<()> {
+        let (at, revision) = (lease::wall()?, self.link.assembler.cursor());
         for row in &found.rows {
             let mut body = Vec::new();
             if !self.reader.body(row, &found.ends, &mut body)? {
@@ -387,23 +386,23 @@ impl Follower {
             let (keys, table) = (Arc::clone(&self.reader.keys), Arc::clone(&self.table));
             let Some(key) = keys.key(&row.key) else { continue };
             self.stamp = at.max(self.stamp + 1);
-            let upto = place::between(revision, self.stamp);
-            let batch = self.begun().await;
+            let upto = position::between(revision, self.stamp);
+            let batch = self.current_batch().await;
             let table = batch.table(&table);
             batch.push(Op::Put, false, table, key, &body, at);
             batch.mark(upto);
             if self.is_full() {
-                self.hand_on().await?;
+                self.send_batch().await?;
             }
         }
         Ok(())
     }
 
-    /// Returns the batch that is being filled; begins one if there is none.
-    async fn begun(&mut self) -> &mut Batch {
+    /// Returns the batch that is being filled, or begins a new batch.
+    async fn current_batch(&mut self) -> &mut Batch {
         if self.batch.is_none() {
             let pool = self.pool.clone();
-            let mut batch = self.listened(pool.take()).await;
+            let mut batch = self.wait_for_consumer(pool.take()).await;
             batch.begin(&self.partition, self.base.clone(), Steps::Ordinal);
             self.batch = Some(batch);
         }
@@ -418,7 +417,7 @@ impl Follower {
     ///
     /// # Errors
     /// Stopped if the consumer is gone.
-    async fn hand_on(&mut self) -> Result<()> {
+    async fn send_batch(&mut self) -> Result<()> {
         let Some(batch) = self.batch.take() else { return Ok(()) };
         self.base = match batch.len().checked_sub(1).filter(|_| batch.is_open()) {
             Some(last) => batch.position(last),
@@ -426,13 +425,13 @@ impl Follower {
         };
         self.shared.give(batch.upto());
         let out = self.out.clone();
-        self.listened(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
+        self.wait_for_consumer(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
     }
 
     /// Waits for the consumer. That time does not count as silence of the watch. The task reads no leases meanwhile, so
     /// a key that the source keeps alive may expire in the copy. After such a pause, requests for the source's head
     /// wait until the task has read the leases.
-    async fn listened<T>(&mut self, wait: impl Future<Output = T>) -> T {
+    async fn wait_for_consumer<T>(&mut self, wait: impl Future<Output = T>) -> T {
         let (since, mut wait) = (Instant::now(), pin!(wait));
         let done = loop {
             if let Ok(done) = timeout(COUNT_EVERY, &mut wait).await {

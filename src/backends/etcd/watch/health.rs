@@ -1,24 +1,24 @@
-//! Tells a quiet watch from one that has gone silent. Pure: the caller passes the times.
+//! Distinguishes an idle watch from a dead one. Pure: the caller passes the times.
 //!
-//! A quiet watch says nothing by itself for ten minutes. So the task asks it for a sign of life after a few seconds.
+//! etcd sends nothing on an idle watch for ten minutes. So the task requests a progress notification every few seconds.
 //! Whenever driftless reads the cluster's newest revision, it also reports that revision here: the watch must reach it.
-//! If a watch gives no sign of life, or does not reach such a revision, the task opens another watch at another peer.
+//! If a watch does not respond, or does not reach such a revision, the task opens another watch at another peer.
 
 use tokio::time::Instant;
 
 use std::time::Duration;
 
-/// How long a watch may be silent before it is asked.
+/// How long a watch may be silent before the task requests its progress.
 const QUIET: Duration = Duration::from_secs(3);
 /// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL_BEHIND: Duration = Duration::from_millis(100);
 /// LIMIT: how long a watch may leave a request unanswered, or be behind without advancing. An election takes seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the task must do next with its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Say {
-    /// Nothing until this time.
+pub enum Action {
+    /// Do nothing until this time.
     Wait(Instant),
     /// Request the watch's progress and the cluster's newest revision.
     Ask,
@@ -29,53 +29,62 @@ pub enum Say {
 /// The state of one watch.
 #[derive(Debug)]
 pub struct Health {
-    /// Whether a quiet watch of this server answers when it is asked.
+    /// Whether this server answers progress requests on an idle watch.
     answers: bool,
     /// Whether the watch reaches every revision of the cluster, by an event or by a progress notification.
     reaches: bool,
-    heard: Instant,
+    last_answer: Instant,
     asked: Option<Instant>,
-    /// When the watch was first asked after its last answer.
-    open: Option<Instant>,
-    place: i64,
+    /// When the oldest unanswered progress request was sent.
+    unanswered_since: Option<Instant>,
+    cursor: i64,
     wanted: i64,
     /// When the watch fell behind, or last advanced while it was behind.
     behind: Option<Instant>,
 }
 
 impl Health {
-    /// Creates the state of a watch that was just opened after the revision `place`. `answers` and `reaches`: what the
-    /// server's version can do.
-    pub fn new(now: Instant, place: i64, answers: bool, reaches: bool) -> Self {
-        Self { answers, reaches, heard: now, asked: None, open: None, place, wanted: place, behind: None }
+    /// Creates the state of a watch that was just opened after the revision `cursor`. For `answers` and `reaches`, see
+    /// the fields of the same names.
+    pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool) -> Self {
+        Self {
+            answers,
+            reaches,
+            last_answer: now,
+            asked: None,
+            unanswered_since: None,
+            cursor,
+            wanted: cursor,
+            behind: None,
+        }
     }
 
-    /// Notes that the watch answered, and has reached the revision `place`.
-    pub fn heard(&mut self, now: Instant, place: i64) {
-        (self.heard, self.open) = (now, None);
-        if place > self.place {
-            self.place = place;
-            self.behind = (self.wanted > place).then_some(now);
+    /// Notes that the watch answered, and has reached the revision `cursor`.
+    pub fn on_answer(&mut self, now: Instant, cursor: i64) {
+        (self.last_answer, self.unanswered_since) = (now, None);
+        if cursor > self.cursor {
+            self.cursor = cursor;
+            self.behind = (self.wanted > cursor).then_some(now);
         }
     }
 
     /// Notes that the cluster has reached `revision`, so the watch must reach it, too.
     pub fn want(&mut self, now: Instant, revision: i64) {
         self.wanted = self.wanted.max(revision);
-        if self.wanted > self.place && self.behind.is_none() {
+        if self.wanted > self.cursor && self.behind.is_none() {
             self.behind = Some(now);
         }
     }
 
-    /// Notes that the watch was asked.
+    /// Notes that a progress request was sent.
     pub fn asked(&mut self, now: Instant) {
         self.asked = Some(now);
-        self.open.get_or_insert(now);
+        self.unanswered_since.get_or_insert(now);
     }
 
-    /// Notes that the consumer did not read until now: earlier silence says nothing about the watch.
+    /// Restarts the timeouts after a slow consumer blocked the task, which did not read the watch meanwhile.
     pub fn resume(&mut self, now: Instant) {
-        (self.heard, self.open) = (now, None);
+        (self.last_answer, self.unanswered_since) = (now, None);
         self.behind = self.behind.map(|_| now);
     }
 
@@ -85,18 +94,20 @@ impl Health {
     }
 
     /// Returns what the task must do next.
-    pub fn say(&self, now: Instant) -> Say {
-        if self.answers && self.open.is_some_and(|open| now >= open + PATIENCE) {
-            return Say::GiveUp("the watch no longer answers");
+    pub fn next_action(&self, now: Instant) -> Action {
+        if self.answers
+            && self.unanswered_since.is_some_and(|unanswered_since| now >= unanswered_since + PROGRESS_TIMEOUT)
+        {
+            return Action::GiveUp("the watch no longer answers");
         }
-        if self.reaches && self.behind.is_some_and(|since| now >= since + PATIENCE) {
-            return Say::GiveUp("the watch no longer advances, although the cluster does");
+        if self.reaches && self.behind.is_some_and(|since| now >= since + PROGRESS_TIMEOUT) {
+            return Action::GiveUp("the watch no longer advances, although the cluster does");
         }
         let hurry = self.behind.filter(|_| self.reaches);
-        let pause = if hurry.is_some() { AGAIN } else { QUIET };
-        let quiet = hurry.unwrap_or(self.heard + QUIET);
+        let pause = if hurry.is_some() { POLL_BEHIND } else { QUIET };
+        let quiet = hurry.unwrap_or(self.last_answer + QUIET);
         let due = self.asked.map_or(quiet, |asked| quiet.max(asked + pause));
-        if due <= now { Say::Ask } else { Say::Wait(due) }
+        if due <= now { Action::Ask } else { Action::Wait(due) }
     }
 }
 
@@ -112,15 +123,15 @@ mod tests {
     fn quiet_watch_is_kept_while_it_answers() {
         let begin = Instant::now();
         let mut health = Health::new(begin, 5, true, true);
-        assert_eq!(health.say(begin), Say::Wait(begin + QUIET));
+        assert_eq!(health.next_action(begin), Action::Wait(begin + QUIET));
         let mut now = begin;
         for _ in 0..100 {
             now += QUIET;
-            assert_eq!(health.say(now), Say::Ask);
+            assert_eq!(health.next_action(now), Action::Ask);
             health.asked(now);
-            assert!(matches!(health.say(now), Say::Wait(_)));
+            assert!(matches!(health.next_action(now), Action::Wait(_)));
             now = after(now, 5);
-            health.heard(now, 5);
+            health.on_answer(now, 5);
         }
     }
 
@@ -131,13 +142,16 @@ mod tests {
         let asked = begin + QUIET;
         health.asked(asked);
         let again = asked + QUIET;
-        assert_eq!(health.say(again), Say::Ask);
+        assert_eq!(health.next_action(again), Action::Ask);
         health.asked(again);
-        assert!(matches!(health.say(asked + PATIENCE), Say::GiveUp(_)), "the time must run from the first request");
+        assert!(
+            matches!(health.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
+            "the time must run from the first request"
+        );
         let mut old = Health::new(begin, 5, false, true);
         old.asked(asked);
         assert!(
-            !matches!(old.say(asked + PATIENCE), Say::GiveUp(_)),
+            !matches!(old.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
             "a watch of an old server must be kept without answers"
         );
     }
@@ -149,19 +163,19 @@ mod tests {
         health.want(begin, 5);
         assert!(!health.is_behind());
         health.want(begin, 9);
-        assert_eq!(health.say(begin), Say::Ask, "the server must be asked at once");
+        assert_eq!(health.next_action(begin), Action::Ask, "the server must be asked at once");
         health.asked(begin);
-        assert_eq!(health.say(begin), Say::Wait(begin + AGAIN));
-        health.heard(after(begin, 9_000), 7);
+        assert_eq!(health.next_action(begin), Action::Wait(begin + POLL_BEHIND));
+        health.on_answer(after(begin, 9_000), 7);
         assert!(health.is_behind());
-        assert!(!matches!(health.say(begin + PATIENCE), Say::GiveUp(_)));
-        assert!(matches!(health.say(after(begin, 9_000) + PATIENCE), Say::GiveUp(_)));
-        health.heard(after(begin, 10_000), 9);
+        assert!(!matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::GiveUp(_)));
+        assert!(matches!(health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT), Action::GiveUp(_)));
+        health.on_answer(after(begin, 10_000), 9);
         assert!(!health.is_behind());
         // An answer alone does not excuse a watch that stays behind.
         health.want(after(begin, 10_000), 10);
-        health.heard(after(begin, 19_000), 9);
-        assert!(matches!(health.say(after(begin, 20_000)), Say::GiveUp(_)));
+        health.on_answer(after(begin, 19_000), 9);
+        assert!(matches!(health.next_action(after(begin, 20_000)), Action::GiveUp(_)));
     }
 
     #[test]
@@ -169,8 +183,8 @@ mod tests {
         let begin = Instant::now();
         let mut health = Health::new(begin, 5, true, false);
         health.want(begin, 9);
-        health.heard(after(begin, 9_000), 5);
-        assert!(matches!(health.say(begin + PATIENCE), Say::Wait(_)));
+        health.on_answer(after(begin, 9_000), 5);
+        assert!(matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::Wait(_)));
     }
 
     #[test]
@@ -179,8 +193,8 @@ mod tests {
         let mut health = Health::new(begin, 5, true, true);
         health.want(begin, 9);
         health.asked(begin);
-        let late = begin + 3 * PATIENCE;
+        let late = begin + 3 * PROGRESS_TIMEOUT;
         health.resume(late);
-        assert!(!matches!(health.say(late), Say::GiveUp(_)));
+        assert!(!matches!(health.next_action(late), Action::GiveUp(_)));
     }
 }

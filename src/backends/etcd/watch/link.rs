@@ -10,7 +10,7 @@ use etcd_client::proto::PbWatchResponse;
 use etcd_client::{WatchOptions, WatchRequestSender, WatchResponseStream};
 use tokio::time::timeout;
 
-use super::assemble::{Assembler, Came};
+use super::assemble::{Assembler, Update};
 use crate::backends::etcd::connect::{Live, MAX_ANSWER};
 use crate::backends::etcd::fault::{Cause, cause, fault, silent};
 use crate::backends::etcd::read::Reader;
@@ -19,7 +19,7 @@ use crate::source::Fut;
 
 const ATTEMPT: &str = "follow an etcd cluster";
 /// LIMIT: how long a member may take to open a watch. One that has a leader needs milliseconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Link {
     pub(super) live: Live,
@@ -28,23 +28,23 @@ pub(super) struct Link {
     /// An answer that was received and not returned yet.
     first: Option<PbWatchResponse>,
     pub(super) assembler: Assembler,
-    /// Whether a quiet watch of this server answers when it is asked.
+    /// Whether this server answers progress requests on an idle watch.
     pub(super) answering: bool,
     /// Whether the watch reaches every revision of the cluster, by an event or by a progress notification.
     pub(super) reaching: bool,
     /// Whether all keys are watched.
     wide: bool,
-    /// How to fix it, if etcd does not report the progress of this watch reliably.
+    /// A warning for the operator, if etcd does not report the progress of this watch reliably.
     pub(super) complaint: Option<String>,
 }
 
 impl Link {
-    /// Opens a watch that begins after the revision `place` of this cluster.
+    /// Opens a watch that begins after the revision `cursor` of this cluster.
     ///
     /// # Errors
     /// PositionLost when the watch cannot start there; Transient when no member answers.
-    pub(super) async fn open(reader: &Reader, cluster: u64, place: i64) -> Result<Self> {
-        prove(reader, place).await?;
+    pub(super) async fn open(reader: &Reader, cluster: u64, cursor: i64) -> Result<Self> {
+        prove(reader, cursor).await?;
         let mut refusals = 0;
         loop {
             let live = reader.cluster.live().await?;
@@ -54,11 +54,11 @@ impl Link {
                     live.cluster
                 )));
             }
-            let safe = live.version.progress_is_in_order() && live.version.tells_quiet_watches();
+            let safe = live.version.progress_is_in_order() && live.version.notifies_idle_watches();
             // The first refusal may come from an expired login, so try twice to watch all keys. After that, watch only
             // those under our prefix.
             let wide = !safe && refusals < 2;
-            match Self::make(reader, &live, place, wide).await {
+            match Self::make(reader, &live, cursor, wide).await {
                 Ok(Ok(mut link)) => {
                     if !safe && !wide {
                         link.complaint = Some(format!(
@@ -85,23 +85,23 @@ impl Link {
         }
     }
 
-    /// Opens another watch of the same keys, at the same member. It begins after the revision `place`. Unlike
+    /// Opens another watch of the same keys, at the same member. It begins after the revision `cursor`. Unlike
     /// [`Link::open`], does not check first that the cluster still has all changes after that revision.
-    pub(super) fn again(&self, reader: &Reader, place: i64) -> Fut<'static, Box<Self>> {
+    pub(super) fn again(&self, reader: &Reader, cursor: i64) -> Fut<'static, Box<Self>> {
         let (reader, live, wide) = (reader.clone(), self.live.clone(), self.wide);
-        Box::pin(async move { Self::make(&reader, &live, place, wide).await?.map_err(|why| refused(&why)) })
+        Box::pin(async move { Self::make(&reader, &live, cursor, wide).await?.map_err(|why| refused(&why)) })
     }
 
     /// Opens a watch. The inner error is the member's reason for refusing it.
-    async fn make(reader: &Reader, live: &Live, place: i64, wide: bool) -> Result<Result<Box<Self>, String>> {
-        let options = WatchOptions::new().with_start_revision(place + 1).with_progress_notify().with_fragment();
+    async fn make(reader: &Reader, live: &Live, cursor: i64, wide: bool) -> Result<Result<Box<Self>, String>> {
+        let options = WatchOptions::new().with_start_revision(cursor + 1).with_progress_notify().with_fragment();
         let (key, options) = match wide {
             true => (vec![0], options.with_range(vec![0])),
             false => (reader.keys.first(b""), options.with_range(reader.keys.end(b""))),
         };
         let mut client = live.client.watch_client().max_decoding_message_size(MAX_ANSWER);
-        let silent = |_| silent(&live.at(ATTEMPT), PATIENCE);
-        let made = match timeout(PATIENCE, client.watch(key, Some(options))).await.map_err(silent)? {
+        let silent = |_| silent(&live.at(ATTEMPT), OPEN_TIMEOUT);
+        let made = match timeout(OPEN_TIMEOUT, client.watch(key, Some(options))).await.map_err(silent)? {
             Ok(stream) => stream,
             Err(error) if matches!(cause(&error), Cause::Denied | Cause::TokenExpired) => {
                 return Ok(Err("etcdserver: permission denied".into()));
@@ -110,25 +110,25 @@ impl Link {
         };
         let (requests, answers) = made.split();
         let in_order = live.version.progress_is_in_order() && !wide;
-        let answering = !live.version.progress_is_in_order() || live.version.tells_quiet_watches();
+        let answering = !live.version.progress_is_in_order() || live.version.notifies_idle_watches();
         let mut link = Self {
             live: live.clone(),
             requests,
             answers,
             first: None,
-            assembler: Assembler::new(place, in_order, wide),
+            assembler: Assembler::new(cursor, in_order, wide),
             answering,
             reaching: in_order || wide,
             wide,
             complaint: None,
         };
         loop {
-            let answer = timeout(PATIENCE, link.next()).await.map_err(silent)??;
+            let answer = timeout(OPEN_TIMEOUT, link.next()).await.map_err(silent)??;
             match link.assembler.take(answer)? {
-                Came::Created => return Ok(Ok(Box::new(link))),
-                Came::Refused(why) => return Ok(Err(why)),
-                Came::Compacted(revision) => return Err(compacted(place, revision)),
-                Came::Alive => {}
+                Update::Created => return Ok(Ok(Box::new(link))),
+                Update::Refused(why) => return Ok(Err(why)),
+                Update::Compacted(revision) => return Err(compacted(cursor, revision)),
+                Update::Alive => {}
                 _ => return Err(Error::transient(format!("{ATTEMPT}: events came before the watch was confirmed"))),
             }
         }
@@ -159,35 +159,35 @@ impl Link {
     }
 }
 
-/// Translates the server's reason for ending a watch; repeats only its own fixed sentences.
+/// Converts the server's reason for ending a watch to an error. Quotes only etcd's fixed messages.
 pub(super) fn refused(why: &str) -> Error {
-    let why = why.find("etcdserver: ").and_then(|at| why.get(at..)).unwrap_or("it does not say why");
+    let why = why.find("etcdserver: ").and_then(|at| why.get(at..)).unwrap_or("no reason given");
     if why.contains("permission denied") {
         return Error::refused(format!("{ATTEMPT}: the user may not read the keys under `prefix`: {why}"));
     }
     Error::transient(format!("{ATTEMPT}: the member has refused the watch: {why}"))
 }
 
-/// Returns the error for a position after which the history is compacted away.
-pub(super) fn compacted(place: i64, revision: i64) -> Error {
+/// Returns the error for a watch whose next revisions the cluster has already compacted.
+pub(super) fn compacted(cursor: i64, revision: i64) -> Error {
     Error::position_lost(format!(
-        "{ATTEMPT}: the cluster has compacted the changes after revision {place}, up to revision {revision}"
+        "{ATTEMPT}: the cluster has compacted the changes after revision {cursor}, up to revision {revision}"
     ))
 }
 
-/// Fails if a watch cannot start after the revision `place`. If that revision can still be read, nothing after it is
+/// Fails if a watch cannot start after the revision `cursor`. If that revision can still be read, nothing after it is
 /// compacted away, and the cluster has reached it.
-async fn prove(reader: &Reader, place: i64) -> Result<()> {
-    if place == 0 {
+async fn prove(reader: &Reader, cursor: i64) -> Result<()> {
+    if cursor == 0 {
         return Ok(());
     }
-    match reader.look_at(ATTEMPT, place).await? {
+    match reader.look_at(ATTEMPT, cursor).await? {
         Ok(()) => Ok(()),
         Err(error) if cause(&error) == Cause::Compacted => Err(Error::position_lost(format!(
-            "{ATTEMPT}: the cluster has compacted the changes after revision {place}, which the copy still needs"
+            "{ATTEMPT}: the cluster has compacted the changes after revision {cursor}, which the copy still needs"
         ))),
         Err(error) if cause(&error) == Cause::Future => Err(Error::position_lost(format!(
-            "{ATTEMPT}: the cluster has not reached the copy's revision {place}: it was restored from a backup"
+            "{ATTEMPT}: the cluster has not reached the copy's revision {cursor}: it was restored from a backup"
         ))),
         Err(error) => Err(reader.cluster.fault(ATTEMPT, &error)),
     }

@@ -3,7 +3,7 @@
 //! | file | what |
 //! |---|---|
 //! | `assemble` | puts answers together into whole revisions; pure |
-//! | `health` | tells a quiet watch from a dead one; pure |
+//! | `health` | distinguishes an idle watch from a dead one; pure |
 //! | `due` | decides which leases to read again, and when; pure |
 //! | `link` | one watch at one member |
 //! | `ahead` | more watches that read ahead while the stream is far behind |

@@ -1,9 +1,9 @@
-//! Reads leases again while the stream runs, and the rows of renewed leases.
+//! Polls leases for renewals while the watch runs, and reads the rows of renewed leases again.
 //!
-//! One read runs at a time, beside the stream. Each row carries the revision that wrote it. If the stream has passed
-//! that revision and has not delivered a newer row of the key, the row enters the stream. If the stream has not reached
-//! that revision yet, the row is dropped, because the stream will deliver it. So no key goes back to an older row
-//! (decision 0015).
+//! One read runs at a time, concurrently with the watch. Each row carries the revision that wrote it. If the stream has
+//! passed that revision and has not delivered a newer row of the key, the row enters the stream. If the stream has not
+//! reached that revision yet, the row is dropped, because the stream will deliver it. So no key goes back to an older
+//! row (decision 0015).
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -14,45 +14,45 @@ use tokio::time::Instant;
 
 use super::due::Due;
 use super::poll;
-use crate::backends::etcd::lease::{self, Ends, Told};
+use crate::backends::etcd::lease::{self, Ends, LeaseInfo};
 use crate::backends::etcd::read::Reader;
 use crate::error::{Fault, Result};
 use crate::source::Fut;
 
 /// LIMIT: leases that one read asks for. `lease_budget` spreads these requests over time.
 const AT_ONCE: usize = 16;
-/// LIMIT: renewed leases share an [`Errand`] to save round trips, until it has this many keys.
-const TOGETHER: usize = 1_000;
+/// LIMIT: a [`Job`] takes the keys of further renewed leases until it has this many. That saves round trips.
+const KEYS_PER_JOB: usize = 1_000;
 /// LIMIT: bytes of rows that are read at once.
 const PAGE_BYTES: usize = 1 << 20;
 /// Pause before the next read if the cluster did not answer.
-const REST: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// LIMIT: how many keys the stream may deliver during one read. If there are more, the read is repeated.
 const TOUCHED_MAX: usize = 100_000;
 
 /// A queued read: the keys whose rows are still to be read.
-enum Errand {
-    /// From this stored key on, all keys that have one of these leases. `None`: all keys that have any lease.
+enum Job {
+    /// Scan from this stored key for keys with one of these leases. `None` matches any lease.
     Walk(Vec<u8>, Option<BTreeSet<i64>>),
-    /// These stored keys. The map says when their leases end.
+    /// Read these stored keys. The map holds the end of each of their leases.
     Keys(HashMap<i64, Ends>, Vec<Vec<u8>>),
 }
 
 /// The result of a read.
 pub(super) enum Found {
     /// The answers about leases. The flag says whether the request also asked for the lease's keys.
-    Asked(Vec<(i64, bool, Result<Told>)>),
-    /// Rows with the ends of their leases, and what is left of the errand.
+    Asked(Vec<(i64, bool, Result<LeaseInfo>)>),
+    /// Rows with the ends of their leases, and what is left of the job.
     Rows(Rows, Left),
 }
 
-/// What is left to read of an errand.
+/// What is left to read of an job.
 pub(super) enum Left {
     Nothing,
     /// The walk continues at this stored key.
     From(Vec<u8>),
-    /// The read covered this many keys of the errand.
-    Behind(usize),
+    /// The read covered this many keys of the job.
+    AfterKeys(usize),
 }
 
 /// Rows, and the ends of their leases.
@@ -73,24 +73,23 @@ enum Missed {
 pub(super) struct Refresh {
     reader: Reader,
     pub(super) due: Due,
-    errands: VecDeque<Errand>,
+    jobs: VecDeque<Job>,
     reading: Option<Fut<'static, Found>>,
     /// No read begins before this time, because the cluster did not answer the last one.
-    rest: Option<Instant>,
+    paused_until: Option<Instant>,
     /// The keys that the stream delivered during this read, with their revisions; `None` when they were too many.
     touched: Option<HashMap<Vec<u8>, i64>>,
-    /// Number of errands that are done.
+    /// The number of finished jobs.
     done: u64,
     /// Whether the first walk over all keys with a lease is still running.
     first: bool,
     missed: Option<Missed>,
-    /// Leases whose keys the server refuses to name, because the user may not read some of the keys, or because there
-    /// are too many.
-    nameless: BTreeSet<i64>,
-    /// Whether the next read asks for leases. They take turns with errands, so that a long walk does not delay them.
+    /// Leases whose keys the server refuses to list: the user may not read all of them, or there are too many.
+    unlistable: BTreeSet<i64>,
+    /// Whether the next read polls leases. Polls alternate with jobs, so that a long scan does not delay them.
     ask_next: bool,
-    /// If the checkpoint is within a transaction: the position before that transaction. The stream takes no rows from
-    /// reads until it has delivered the whole transaction.
+    /// The revision before a transaction that the checkpoint includes only in part. No refreshed row is delivered until
+    /// that transaction is complete.
     half: Option<i64>,
 }
 
@@ -98,18 +97,18 @@ impl Refresh {
     /// Creates the state for a new stream, which first reads all keys that have a lease. `half`: the position before a
     /// transaction that the checkpoint includes only in part.
     pub(super) fn new(reader: &Reader, half: Option<i64>) -> Self {
-        let walk = Errand::Walk(reader.keys.first(b""), None);
+        let walk = Job::Walk(reader.keys.first(b""), None);
         Self {
             reader: reader.clone(),
             due: Due::default(),
-            errands: VecDeque::from([walk]),
+            jobs: VecDeque::from([walk]),
             reading: None,
-            rest: None,
+            paused_until: None,
             touched: None,
             done: 0,
             first: true,
             missed: None,
-            nameless: BTreeSet::new(),
+            unlistable: BTreeSet::new(),
             ask_next: false,
             half,
         }
@@ -125,14 +124,14 @@ impl Refresh {
         late
     }
 
-    /// Returns whether the stream has read all leases once, and the overdue ones after its consumer's last pause.
+    /// Returns whether the first scan of all leases is done, and all leases missed during a consumer's pause were read.
     pub(super) fn is_settled(&mut self) -> bool {
         if let Some(Missed::Leases(at)) = self.missed
             && self.due.late(at) == 0
         {
-            self.missed = Some(Missed::Rows(self.done + self.errands.len() as u64));
+            self.missed = Some(Missed::Rows(self.done + self.jobs.len() as u64));
         }
-        if matches!(self.missed, Some(Missed::Rows(errands)) if errands <= self.done) {
+        if matches!(self.missed, Some(Missed::Rows(jobs)) if jobs <= self.done) {
             self.missed = None;
         }
         !self.first && self.missed.is_none()
@@ -152,12 +151,12 @@ impl Refresh {
 
     /// Returns when to begin the next read; `None` while one is under way, or if there is nothing to read.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
-        let next = match (&self.reading, self.errands.is_empty()) {
+        let next = match (&self.reading, self.jobs.is_empty()) {
             (Some(_), _) => None,
             (None, false) => Some(now),
             (None, true) => self.due.next(),
         };
-        next.map(|next| self.rest.map_or(next, |rest| next.max(rest)))
+        next.map(|next| self.paused_until.map_or(next, |paused_until| next.max(paused_until)))
     }
 
     /// Begins the next read, unless one is under way.
@@ -165,22 +164,22 @@ impl Refresh {
         if self.reading.is_some() {
             return;
         }
-        let due = if self.ask_next || self.errands.is_empty() { self.due.take(now, AT_ONCE) } else { Vec::new() };
+        let due = if self.ask_next || self.jobs.is_empty() { self.due.take(now, AT_ONCE) } else { Vec::new() };
         self.ask_next = !self.ask_next;
         self.touched = Some(HashMap::new());
         let reader = self.reader.clone();
         if !due.is_empty() {
-            let due = due.into_iter().map(|lease| (lease, !self.nameless.contains(&lease))).collect();
+            let due = due.into_iter().map(|lease| (lease, !self.unlistable.contains(&lease))).collect();
             self.reading = Some(Box::pin(async move { Ok(ask(&reader, due).await) }));
             return;
         }
-        self.reading = match self.errands.front() {
+        self.reading = match self.jobs.front() {
             None => None,
-            Some(Errand::Walk(from, only)) => {
+            Some(Job::Walk(from, only)) => {
                 let (from, only) = (from.clone(), only.clone());
                 Some(Box::pin(async move { walk(&reader, &from, only.as_ref()).await }))
             }
-            Some(Errand::Keys(ends, keys)) => {
+            Some(Job::Keys(ends, keys)) => {
                 let ends = ends.clone();
                 let count = reader.at_once(PAGE_BYTES).min(keys.len());
                 let now: Vec<Vec<u8>> = keys.iter().take(count).cloned().collect();
@@ -188,7 +187,7 @@ impl Refresh {
                     let mut rows = reader.rows(&now).await?;
                     // Leave out a key that has another lease by now: the stream delivers that change.
                     rows.retain(|row| ends.contains_key(&row.lease));
-                    Ok(Found::Rows(Rows { rows, ends }, Left::Behind(count)))
+                    Ok(Found::Rows(Rows { rows, ends }, Left::AfterKeys(count)))
                 }))
             }
         };
@@ -201,8 +200,8 @@ impl Refresh {
         found
     }
 
-    /// Takes the result of a read. Returns the rows that may enter the stream at its present position, `place`.
-    pub(super) fn take(&mut self, found: Result<Found>, place: i64) -> Result<Option<Rows>> {
+    /// Handles the result of a read. Returns the rows that the stream may deliver at its current revision, `cursor`.
+    pub(super) fn take(&mut self, found: Result<Found>, cursor: i64) -> Result<Option<Rows>> {
         let (now, wall) = (Instant::now(), lease::wall()?);
         match found {
             Ok(Found::Asked(answers)) => {
@@ -214,19 +213,19 @@ impl Refresh {
             Ok(Found::Rows(Rows { rows, ends }, left)) => {
                 // Repeat the read if the stream delivered too many keys to remember, or is within a transaction, where
                 // no row may enter.
-                let touched = self.touched.take().filter(|_| self.half != Some(place));
+                let touched = self.touched.take().filter(|_| self.half != Some(cursor));
                 let Some(touched) = touched else { return Ok(None) };
                 self.advance(left);
                 for (lease, ends) in &ends {
-                    self.due.told(*lease, *ends, now, wall);
+                    self.due.delivered(*lease, *ends, now, wall);
                 }
                 let told = |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(Ends::At(..)));
-                let rows = rows.into_iter().filter(|row| is_newest(row, place, &touched) && told(row)).collect();
+                let rows = rows.into_iter().filter(|row| is_newest(row, cursor, &touched) && told(row)).collect();
                 Ok(Some(Rows { rows, ends }))
             }
-            // The errand stays in the queue, and is tried again after a pause.
-            Err(error) if error.fault().passes() => {
-                self.rest = Some(now + REST);
+            // The job stays in the queue, and is tried again after a pause.
+            Err(error) if error.fault().is_transient() => {
+                self.paused_until = Some(now + RETRY_PAUSE);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -235,58 +234,58 @@ impl Refresh {
 
     /// Notes the answer about a lease. If the lease was renewed, plans to read its keys. `named`: whether the request
     /// also asked for the names of these keys.
-    fn answered(&mut self, lease: i64, told: Result<Told>, named: bool, now: Instant, wall: i64) -> Result<()> {
+    fn answered(&mut self, lease: i64, told: Result<LeaseInfo>, named: bool, now: Instant, wall: i64) -> Result<()> {
         let told = match told {
             Ok(told) => told,
             // The user may not read some of the lease's keys, or there are too many for one answer.
             Err(error) if matches!(error.fault(), Fault::Refused | Fault::Rejected) && named => {
-                self.nameless.insert(lease);
+                self.unlistable.insert(lease);
                 self.due.failed(lease, now);
                 return Ok(());
             }
-            Err(error) if error.fault().may_pass() => {
+            Err(error) if error.fault().is_recoverable() => {
                 self.due.failed(lease, now);
                 return if error.fault() == Fault::Refused { Err(error) } else { Ok(()) };
             }
             Err(error) => return Err(error),
         };
         if told.ends == Ends::Gone {
-            self.nameless.remove(&lease);
+            self.unlistable.remove(&lease);
         }
         if !self.due.answered(lease, told.ends, now, wall) {
             return Ok(());
         }
         if named {
             let keys: Vec<Vec<u8>> = told.keys.into_iter().filter(|key| self.reader.keys.key(key).is_some()).collect();
-            match self.errands.back_mut() {
+            match self.jobs.back_mut() {
                 _ if keys.is_empty() => {}
-                // Add the keys even while a read of this errand is under way: it covers only the errand's first keys.
-                Some(Errand::Keys(ends, others)) if others.len() < TOGETHER => {
+                // Add the keys even while a read of this job is under way: it covers only the job's first keys.
+                Some(Job::Keys(ends, others)) if others.len() < KEYS_PER_JOB => {
                     ends.insert(lease, told.ends);
                     others.extend(keys);
                 }
-                _ => self.errands.push_back(Errand::Keys(HashMap::from([(lease, told.ends)]), keys)),
+                _ => self.jobs.push_back(Job::Keys(HashMap::from([(lease, told.ends)]), keys)),
             }
             return Ok(());
         }
         // The server does not name this lease's keys, so only a walk over all keys finds them. Join a walk that has not
         // begun, or plan a new one.
         let first = self.reader.keys.first(b"");
-        match self.errands.back_mut() {
-            Some(Errand::Walk(from, Some(only))) if *from == first => drop(only.insert(lease)),
-            _ => self.errands.push_back(Errand::Walk(first, Some(BTreeSet::from([lease])))),
+        match self.jobs.back_mut() {
+            Some(Job::Walk(from, Some(only))) if *from == first => drop(only.insert(lease)),
+            _ => self.jobs.push_back(Job::Walk(first, Some(BTreeSet::from([lease])))),
         }
         Ok(())
     }
 
-    /// Notes that part of the first errand is done.
+    /// Notes that part of the first job is done.
     fn advance(&mut self, left: Left) {
-        let ended = match (self.errands.front_mut(), left) {
-            (Some(Errand::Walk(from, _)), Left::From(next)) => {
+        let ended = match (self.jobs.front_mut(), left) {
+            (Some(Job::Walk(from, _)), Left::From(next)) => {
                 *from = next;
                 false
             }
-            (Some(Errand::Keys(_, keys)), Left::Behind(count)) => {
+            (Some(Job::Keys(_, keys)), Left::AfterKeys(count)) => {
                 keys.drain(..count.min(keys.len()));
                 keys.is_empty()
             }
@@ -294,15 +293,15 @@ impl Refresh {
         };
         if ended {
             self.done += 1;
-            self.first &= !matches!(self.errands.pop_front(), Some(Errand::Walk(_, None)));
+            self.first &= !matches!(self.jobs.pop_front(), Some(Job::Walk(_, None)));
         }
     }
 }
 
-/// Returns whether a row is the newest of its key at the stream's position, `place`. `touched`: what the stream
+/// Returns whether a row is the newest of its key at the stream's position, `cursor`. `touched`: what the stream
 /// delivered since the read began.
-fn is_newest(row: &PbKeyValue, place: i64, touched: &HashMap<Vec<u8>, i64>) -> bool {
-    row.mod_revision <= place && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
+fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> bool {
+    row.mod_revision <= cursor && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
 }
 
 async fn ask(reader: &Reader, leases: Vec<(i64, bool)>) -> Found {

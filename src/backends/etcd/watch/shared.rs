@@ -1,5 +1,5 @@
 //! The state that a source and its running tail share: the revision that the watch must reach, whether the leases were
-//! read since the start, and what a person must fix.
+//! read since the start, and warnings for the operator.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -14,8 +14,7 @@ pub(crate) struct Shared {
     /// Counts tails, so that an old tail does not change the state of a newer one.
     tails: AtomicU64,
     wanted: watch::Sender<i64>,
-    /// Whether the running tail still has leases to read: all of them at its start, the overdue ones after its consumer
-    /// paused.
+    /// Whether the tail still has leases to read. It reads all leases at its start, and the overdue ones after a pause.
     reading: watch::Sender<bool>,
     /// The last position that the tail delivered.
     given: Mutex<Option<Position>>,
@@ -56,7 +55,7 @@ impl Shared {
         }
     }
 
-    /// Ends this tail and withdraws its complaints.
+    /// Notes that this tail has ended, and clears its warnings.
     pub(super) fn end(&self, tail: u64) {
         if self.is_last(tail) {
             self.overdue(0);
@@ -75,7 +74,7 @@ impl Shared {
         self.wanted.subscribe()
     }
 
-    /// Waits until the running tail has read all leases once, and the overdue ones after its consumer's last pause.
+    /// Waits until the running tail has no pending leases to read, from its start or from a pause of its consumer.
     /// Returns at once if there is no tail.
     pub(crate) async fn settled(&self) {
         let mut reading = self.reading.subscribe();
@@ -87,8 +86,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn give(&self, place: &Position) {
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = Some(place.clone());
+    pub(super) fn give(&self, position: &Position) {
+        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = Some(position.clone());
     }
 
     /// Returns the last position that the running tail delivered.
@@ -105,7 +104,8 @@ impl Shared {
         *self.complaint.lock().unwrap_or_else(PoisonError::into_inner) = about;
     }
 
-    /// Returns what a person must fix, as a sentence. `budget`: how many requests about leases are allowed per second.
+    /// Returns a warning for the operator, if there is a problem. `budget`: how many requests about leases are allowed
+    /// per second.
     pub(crate) fn concern(&self, budget: u32) -> Option<String> {
         // ORDERING: Relaxed, as above.
         let overdue = self.overdue.load(Ordering::Relaxed);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::follow::{Begin, Follower};
 use super::link::Link;
 use super::shared::Shared;
-use crate::backends::etcd::place;
+use crate::backends::etcd::position;
 use crate::backends::etcd::read::Reader;
 use crate::backends::tail::TaskTail;
 use crate::error::{Error, Result};
@@ -15,16 +15,16 @@ use crate::pool::Pool;
 /// LIMIT: how many revisions a stream may be behind when it opens. For each thousand revisions that an etcd member
 /// sends, it reads all missing ones again, and accepts no writes meanwhile. At this limit, these pauses add up to a few
 /// seconds; at ten times the limit, to minutes. Beyond the limit, driftless compares both sides instead.
-const BEHIND: i64 = 100_000;
+const MAX_LAG: i64 = 100_000;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
     let (cluster, newest) = reader.newest().await?;
-    let partition = place::partition(cluster);
+    let partition = position::partition(cluster);
     let half = from.names(&partition) && from.get(&partition).ordinal() > 0;
-    let from = standing(from, &partition)?;
-    let revision = place::revision(&from)?;
-    joins(revision, newest)?;
+    let from = resume_position(from, &partition)?;
+    let revision = position::revision(&from)?;
+    check_lag(revision, newest)?;
     let link = Box::pin(Link::open(reader, cluster, revision)).await?;
     let (tail, reader, pool) = (shared.begin(newest), reader.clone(), pool.clone());
     let begin = Begin { reader, shared: Arc::clone(shared), tail, pool, cluster, from, half, link };
@@ -32,15 +32,15 @@ pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoin
     Ok(TaskTail::start(|out| Follower::new(begin, out).run(), move || shared.end(tail)))
 }
 
-/// Fails if a cluster at revision `newest` cannot or should not be followed from `revision`.
-fn joins(revision: i64, newest: i64) -> Result<()> {
+/// Fails if `revision` is ahead of the cluster's `newest` revision, or more than [`MAX_LAG`] revisions behind it.
+fn check_lag(revision: i64, newest: i64) -> Result<()> {
     if revision > newest {
         return Err(Error::position_lost(format!(
             "follow an etcd cluster: it is at revision {newest}, and the copy is already at {revision}: the cluster \
              was restored from a backup"
         )));
     }
-    if newest - revision > BEHIND {
+    if newest - revision > MAX_LAG {
         return Err(Error::position_lost(format!(
             "follow an etcd cluster: the copy is {} revisions behind, and the cluster would accept no writes while it \
              sent them all",
@@ -50,15 +50,15 @@ fn joins(revision: i64, newest: i64) -> Result<()> {
     Ok(())
 }
 
-/// Opens another watch after the revision `place`. Fails if that is too far behind, see [`BEHIND`].
-pub(super) async fn another(reader: &Reader, cluster: u64, place: i64) -> Result<Link> {
+/// Opens another watch after the revision `cursor`. Fails if that is too far behind, see [`MAX_LAG`].
+pub(super) async fn reopen(reader: &Reader, cluster: u64, cursor: i64) -> Result<Link> {
     let (_, newest) = reader.newest().await?;
-    joins(place, newest)?;
-    Link::open(reader, cluster, place).await
+    check_lag(cursor, newest)?;
+    Link::open(reader, cluster, cursor).await
 }
 
 /// Returns the checkpoint's position in a partition. Fails if the checkpoint is from another cluster.
-fn standing(from: &Checkpoint, partition: &PartitionId) -> Result<Position> {
+fn resume_position(from: &Checkpoint, partition: &PartitionId) -> Result<Position> {
     if from.names(partition) {
         // The server cannot start within a transaction. It sends the whole transaction again.
         return Ok(from.get(partition).boundary().map_or(Position::End, Position::at));
@@ -79,16 +79,16 @@ mod tests {
 
     #[test]
     fn partly_committed_transaction_is_read_again_from_its_start() {
-        let ours = place::partition(1);
-        let from = [(ours.clone(), place::position(7).plus(3))].into_iter().collect();
-        assert_eq!(standing(&from, &ours).unwrap(), place::position(7));
+        let ours = position::partition(1);
+        let from = [(ours.clone(), position::position(7).plus(3))].into_iter().collect();
+        assert_eq!(resume_position(&from, &ours).unwrap(), position::position(7));
     }
 
     #[test]
     fn restored_or_far_advanced_cluster_is_a_lost_position() {
-        assert!(joins(7, 7).is_ok() && joins(7, 7 + BEHIND).is_ok());
-        for (revision, newest, why) in [(8, 7, "restored from a backup"), (7, 8 + BEHIND, "accept no writes")] {
-            let error = joins(revision, newest).unwrap_err();
+        assert!(check_lag(7, 7).is_ok() && check_lag(7, 7 + MAX_LAG).is_ok());
+        for (revision, newest, why) in [(8, 7, "restored from a backup"), (7, 8 + MAX_LAG, "accept no writes")] {
+            let error = check_lag(revision, newest).unwrap_err();
             assert_eq!(error.fault(), Fault::PositionLost);
             assert!(error.to_string().contains(why), "{error}");
         }
@@ -96,13 +96,13 @@ mod tests {
 
     #[test]
     fn checkpoint_of_another_cluster_is_a_lost_position() {
-        let (ours, other) = (place::partition(1), place::partition(2));
+        let (ours, other) = (position::partition(1), position::partition(2));
         let walk = PartitionId::new("!snapshot/1");
         let stand = |named: &PartitionId| {
-            [(named.clone(), place::position(7)), (walk.clone(), Position::End)].into_iter().collect::<Checkpoint>()
+            [(named.clone(), position::position(7)), (walk.clone(), Position::End)].into_iter().collect::<Checkpoint>()
         };
-        assert_eq!(standing(&stand(&ours), &ours).unwrap(), place::position(7));
-        assert_eq!(standing(&stand(&other), &ours).unwrap_err().fault(), Fault::PositionLost);
-        assert_eq!(standing(&Checkpoint::default(), &ours).unwrap(), Position::Start);
+        assert_eq!(resume_position(&stand(&ours), &ours).unwrap(), position::position(7));
+        assert_eq!(resume_position(&stand(&other), &ours).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(resume_position(&Checkpoint::default(), &ours).unwrap(), Position::Start);
     }
 }

@@ -1,4 +1,4 @@
-//! Finds problems of a PostgreSQL endpoint before they matter.
+//! Runs the preflight checks of a PostgreSQL endpoint.
 //!
 //! The result is a list of findings, each with the statement that repairs it, if there is one. Nothing changes at the
 //! server: driftless reads the role's rights from the catalog, or tries them in a transaction that it rolls back.
@@ -14,12 +14,12 @@ use crate::model::Finding;
 pub async fn source(options: &Options) -> Vec<Finding> {
     let mut findings = Vec::new();
     let ended = try_source(options, &mut findings).await;
-    finished(findings, ended, Endpoint::feed(options))
+    finish_findings(findings, ended, Endpoint::feed(options))
 }
 
-/// Adds the error that ended a check. Puts the role's name into the repair statements, because another role will run
-/// them.
-fn finished(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Result<Endpoint>) -> Vec<Finding> {
+/// Appends the error that ended the check, if any. Replaces `<role>` in the suggested fixes by the role's name, because
+/// the operator runs them as another role.
+fn finish_findings(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Result<Endpoint>) -> Vec<Finding> {
     findings.extend(ended.err().map(|error| Finding::of_error(&error)));
     if let Ok(endpoint) = endpoint {
         let role = quoted(&endpoint.info().user);
@@ -57,7 +57,7 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
 pub async fn destination(options: &Options) -> Vec<Finding> {
     let mut findings = Vec::new();
     let ended = try_destination(options, &mut findings).await;
-    finished(findings, ended, Endpoint::new(options))
+    finish_findings(findings, ended, Endpoint::new(options))
 }
 
 async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
@@ -103,18 +103,17 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     })
 }
 
-/// Detects a connection pooler between driftless and the server. A pooler reports process numbers of its own, which
-/// differ from the server's. In transaction mode, connections share server processes: the second connection gets the
-/// process of the first, or the first gets a new one.
+/// Detects a connection pooler: at login, a pooler reports another process id than `pg_backend_pid()` returns. If two
+/// connections share a server process, or one connection changes its process, the pooler is in transaction mode.
 async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
     let mut first = endpoint.plain().await.ok()?;
-    let used = backend(&mut first, "select pg_catalog.pg_backend_pid()").await?;
+    let used = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;
     if used == first.backend_pid {
         return None;
     }
     let mut second = endpoint.plain().await.ok()?;
-    let taken = backend(&mut second, "begin; select pg_catalog.pg_backend_pid()").await?;
-    let again = backend(&mut first, "select pg_catalog.pg_backend_pid()").await?;
+    let taken = query_pid(&mut second, "begin; select pg_catalog.pg_backend_pid()").await?;
+    let again = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;
     let itself = "connect to the server itself";
     Some(if taken == used || again != used {
         Finding::error(
@@ -127,6 +126,6 @@ async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
     })
 }
 
-async fn backend(conn: &mut ReplicationConn, sql: &str) -> Option<i32> {
+async fn query_pid(conn: &mut ReplicationConn, sql: &str) -> Option<i32> {
     conn.simple_query(sql).await.ok()?.first()?.first()?.as_deref()?.parse().ok()
 }

@@ -24,11 +24,11 @@ pub struct Facts {
     pub role: String,
 }
 
-/// The provider of a server, recognized by settings that only it has.
+/// The hosting provider of a server, detected from provider-specific settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
     /// Self-hosted, with `alter system`.
-    Own,
+    SelfHosted,
     /// Amazon RDS or Aurora.
     Rds,
     /// Azure Database for PostgreSQL.
@@ -75,24 +75,24 @@ impl Facts {
         } else if has("cloudsql.") || has("alloydb.") {
             Provider::Google
         } else {
-            Provider::Own
+            Provider::SelfHosted
         }
     }
 
-    /// Returns how an operator changes the setting `name` to `value` at this provider. `restart` says that the change
+    /// Returns instructions for changing the setting `name` to `value` at this provider. `restart`: whether the change
     /// needs a restart.
-    pub fn set(&self, name: &str, value: &str, restart: bool) -> String {
+    pub fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
         let then = if restart { ", then restart the server" } else { "; select pg_reload_conf()" };
         match self.provider() {
-            Provider::Own => format!("alter system set {name} = {value}{then}"),
+            Provider::SelfHosted => format!("alter system set {name} = {value}{then}"),
             Provider::Rds => format!("set {name} = {value} in the DB parameter group, then reboot the instance"),
             Provider::Azure => format!("set the server parameter {name} = {value}, then restart the server"),
             Provider::Google => format!("set the database flag {name} = {value}, then restart the instance"),
         }
     }
 
-    /// Returns how an operator lets driftless change `settings`, which are reserved to superusers.
-    pub fn allow(&self, settings: &str) -> String {
+    /// Returns instructions for letting driftless change `settings`, which only superusers may change by default.
+    pub fn how_to_allow(&self, settings: &str) -> String {
         if self.number("server_version_num") < 150_000 {
             return format!("connect as a superuser: before PostgreSQL 15 no other role may change {settings}");
         }
@@ -127,7 +127,7 @@ pub fn logical(facts: &Facts) -> Vec<Finding> {
         ),
         _ => Finding::error(
             format!("wal_level is {level}: driftless cannot follow changes"),
-            facts.set("wal_level", "logical", true),
+            facts.how_to_set("wal_level", "logical", true),
         ),
     });
     if facts.standby && facts.number("server_version_num") < 160_000 {
@@ -144,7 +144,7 @@ pub fn logical(facts: &Facts) -> Vec<Finding> {
         findings.push(if used < most {
             Finding::note(format!("{name} is {most}, and {used} are in use"))
         } else {
-            let mend = facts.set(name, &(most + 10).to_string(), true);
+            let mend = facts.how_to_set(name, &(most + 10).to_string(), true);
             Finding::new(level, format!("{name} is {most}, and all are in use"), mend)
         });
     }
@@ -153,16 +153,16 @@ pub fn logical(facts: &Facts) -> Vec<Finding> {
     {
         findings.push(Finding::error(
             "output_plugin_libraries lacks pgoutput, the only output plugin that driftless can read",
-            facts.set("output_plugin_libraries", "pgoutput, test_decoding", false),
+            facts.how_to_set("output_plugin_libraries", "pgoutput, test_decoding", false),
         ));
     }
     let timeout = facts.number("wal_sender_timeout");
     if timeout < 5_000 {
         let what = match timeout {
-            0 => "wal_sender_timeout is off: a reader that has vanished blocks its slot until TCP gives up".to_owned(),
+            0 => "wal_sender_timeout is off: a dead reader keeps its slot busy until TCP times out".to_owned(),
             _ => format!("wal_sender_timeout is {timeout} ms: a short interruption of the network ends the stream"),
         };
-        findings.push(Finding::warning(what, facts.set("wal_sender_timeout", "'60s'", false)));
+        findings.push(Finding::warning(what, facts.how_to_set("wal_sender_timeout", "'60s'", false)));
     }
     findings
 }
@@ -183,7 +183,7 @@ pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
         Finding::error(
             "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
              hang while it is unreachable",
-            facts.set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
+            facts.how_to_set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
         )
     })
 }
@@ -197,7 +197,7 @@ pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
     if limit < 0 {
         findings.push(Finding::warning(
             "max_slot_wal_keep_size is -1: while driftless does not run, WAL can fill the server's disk",
-            facts.set("max_slot_wal_keep_size", &format!("'{}MB'", needed.saturating_mul(2)), false),
+            facts.how_to_set("max_slot_wal_keep_size", &format!("'{}MB'", needed.saturating_mul(2)), false),
         ));
     } else if u64::try_from(limit).unwrap_or(0) < needed {
         findings.push(Finding::warning(
@@ -205,7 +205,7 @@ pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
                 "max_slot_wal_keep_size is {limit} MB, less than max_retained: the server invalidates the slot before \
                  its WAL reaches max_retained"
             ),
-            facts.set("max_slot_wal_keep_size", &format!("'{needed}MB'"), false),
+            facts.how_to_set("max_slot_wal_keep_size", &format!("'{needed}MB'"), false),
         ));
     } else {
         findings.push(Finding::note(format!("the server keeps at most {limit} MB of WAL for a slot")));
@@ -217,7 +217,7 @@ pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
                 "idle_replication_slot_timeout is {idle} s: if driftless stops for longer, the server invalidates the \
                  slot, which causes a gap"
             ),
-            facts.set("idle_replication_slot_timeout", "0", false),
+            facts.how_to_set("idle_replication_slot_timeout", "0", false),
         ));
     }
     findings

@@ -13,15 +13,15 @@ use crate::backends::postgres::writer::session::guard;
 use crate::error::Result;
 use crate::model::{Finding, Layout};
 
-const ATTEMPT: &str = "ask what a PostgreSQL destination allows";
+const ATTEMPT: &str = "check the privileges at a PostgreSQL destination";
 
-async fn truth(client: &Client, sql: &str) -> Result<bool> {
+async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
     client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, ATTEMPT))
 }
 
 /// Checks whether the server accepts writes.
 pub async fn writable(client: &Client) -> Result<Finding> {
-    Ok(match truth(client, "select pg_catalog.pg_is_in_recovery()").await? {
+    Ok(match query_bool(client, "select pg_catalog.pg_is_in_recovery()").await? {
         true => Finding::error("the server is a standby and takes no writes", "name the primary in `dst`"),
         false => Finding::note("the server takes writes"),
     })
@@ -32,9 +32,9 @@ pub async fn writable(client: &Client) -> Result<Finding> {
 pub async fn bookkeeping(client: &Client, facts: &Facts) -> Result<Finding> {
     let role = quoted(&facts.role);
     let use_it = format!("grant usage, create on schema driftless to {role}");
-    if truth(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
+    if query_bool(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
         let may = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create')";
-        return Ok(match truth(client, may).await? {
+        return Ok(match query_bool(client, may).await? {
             true => Finding::note("schema driftless will be created for the checkpoints"),
             false => Finding::error(
                 format!("role {role} may not create schema driftless, which holds the checkpoints"),
@@ -48,7 +48,7 @@ pub async fn bookkeeping(client: &Client, facts: &Facts) -> Result<Finding> {
              pg_catalog.has_table_privilege(c.oid, 'select') and pg_catalog.has_table_privilege(c.oid, 'insert') \
              and pg_catalog.has_table_privilege(c.oid, 'update') and pg_catalog.has_table_privilege(c.oid, 'delete'))) \
          from pg_catalog.pg_namespace n where n.nspname = 'driftless'";
-    Ok(match truth(client, may).await? {
+    Ok(match query_bool(client, may).await? {
         true => Finding::note("schema driftless exists, and the role may use it"),
         false => Finding::error(
             format!("role {role} may not use schema driftless, which holds the checkpoints"),
@@ -57,7 +57,8 @@ pub async fn bookkeeping(client: &Client, facts: &Facts) -> Result<Finding> {
     })
 }
 
-/// Checks whether the role can keep rows out of the server's log. By default, the log shows failing statements.
+/// Checks whether the role may change the log settings. By default the server logs failed statements, which can expose
+/// rows.
 pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
     let tried = "begin; set local log_min_messages = fatal; set local log_min_error_statement = panic; \
          set local log_error_verbosity = terse";
@@ -68,7 +69,7 @@ pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
         Err(_) => Finding::warning(
             "the role may not change the log settings: a row that the destination refuses can appear in its server's \
              log",
-            facts.allow("log_min_messages, log_min_error_statement, log_error_verbosity"),
+            facts.how_to_allow("log_min_messages, log_min_error_statement, log_error_verbosity"),
         ),
     })
 }
@@ -76,18 +77,18 @@ pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
 pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
     client.batch_execute("begin").await.map_err(|error| translate(&error, ATTEMPT))?;
-    let overheard = guard(client).await;
+    let logs_parameters = guard(client).await;
     client.batch_execute("rollback").await.map_err(|error| translate(&error, ATTEMPT))?;
-    if !overheard.map_err(|error| translate(&error, ATTEMPT))? {
+    if !logs_parameters.map_err(|error| translate(&error, ATTEMPT))? {
         return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));
     }
     let fix = match facts.provider() {
-        Provider::Own => format!("alter role {} set log_parameter_max_length = 0", quoted(&facts.role)),
-        Provider::Rds | Provider::Azure | Provider::Google => facts.set("log_parameter_max_length", "0", false),
+        Provider::SelfHosted => format!("alter role {} set log_parameter_max_length = 0", quoted(&facts.role)),
+        Provider::Rds | Provider::Azure | Provider::Google => facts.how_to_set("log_parameter_max_length", "0", false),
     };
     let why = "the server logs the parameters of statements (log_statement, log_min_duration_statement or sampling)";
     let hidden = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
-    Ok(if layout == Layout::Teleport && truth(client, hidden).await? {
+    Ok(if layout == Layout::Teleport && query_bool(client, hidden).await? {
         Finding::warning(
             format!("{why}: driftless writes items by COPY, which is slower, but keeps them out of the log"),
             fix,
@@ -97,9 +98,9 @@ pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Resul
     })
 }
 
-/// Finds triggers and rules that also act on replicated rows. Returns for each the statement that makes it skip these
-/// rows. Lists the trigger of a partitioned table once, not for each partition.
-const ALWAYS: &str = "\
+/// Finds triggers and rules that fire even in replica mode, each with the statement that prevents this. Lists the
+/// trigger of a partitioned table once, not for each partition.
+const REPLICA_TRIGGERS: &str = "\
     select pg_catalog.format('trigger %I of table %s', t.tgname, c.oid::regclass), \
         pg_catalog.format('alter table %s enable trigger %I', c.oid::regclass, t.tgname) \
     from pg_catalog.pg_trigger t join pg_catalog.pg_class c on c.oid = t.tgrelid \
@@ -110,8 +111,8 @@ const ALWAYS: &str = "\
     from pg_catalog.pg_rewrite r join pg_catalog.pg_class c on c.oid = r.ev_class \
     where r.ev_enabled in ('A', 'R') and c.relkind in ('r', 'p') order by 1";
 
-async fn always(client: &Client) -> Result<Vec<Finding>> {
-    let rows = client.query(ALWAYS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
+async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
+    let rows = client.query(REPLICA_TRIGGERS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
     let finding = |row: &tokio_postgres::Row| {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
         Ok(Finding::warning(
@@ -128,7 +129,7 @@ pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>
     let tried = client.batch_execute("begin; set local session_replication_role = replica").await;
     client.batch_execute("rollback").await.map_err(|error| translate(&error, ATTEMPT))?;
     if tried.is_ok() {
-        let mut findings = always(client).await?;
+        let mut findings = replica_triggers(client).await?;
         if findings.is_empty() {
             findings.push(Finding::note(
                 "session_replication_role keeps triggers and foreign keys from acting on replicated rows",
@@ -138,7 +139,7 @@ pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>
     }
     let fix = match facts.provider() {
         Provider::Rds => format!("grant rds_superuser to {}", quoted(&facts.role)),
-        Provider::Own | Provider::Azure | Provider::Google => facts.allow("session_replication_role"),
+        Provider::SelfHosted | Provider::Azure | Provider::Google => facts.how_to_allow("session_replication_role"),
     };
     let sql = "select c.oid::regclass::text, t.tgname::text, t.tgisinternal from pg_catalog.pg_trigger t \
            join pg_catalog.pg_class c on c.oid = t.tgrelid join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
@@ -207,7 +208,7 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
     }
     let schema = "select coalesce(pg_catalog.has_schema_privilege(pg_catalog.current_schema(), 'create'), false)";
     let kv = "select pg_catalog.to_regclass('kv') is not null";
-    if options.layout == Layout::Teleport && !truth(client, kv).await? && !truth(client, schema).await? {
+    if options.layout == Layout::Teleport && !query_bool(client, kv).await? && !query_bool(client, schema).await? {
         findings.push(Finding::error(
             "the role may not create table kv in the first schema of the search path",
             format!("grant create on schema public to {role}"),

@@ -1,4 +1,4 @@
-//! Checks rights, slot and tables of a source.
+//! Checks the privileges, the slot and the tables of a source.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ pub async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let role = quoted(&facts.role);
     let fix = match facts.provider() {
         Provider::Rds => format!("grant rds_replication to {role}"),
-        Provider::Own | Provider::Azure | Provider::Google => format!("alter role {role} replication"),
+        Provider::SelfHosted | Provider::Azure | Provider::Google => format!("alter role {role} replication"),
     };
     let pooled = |error: &Error| error.to_string().contains("08P01");
     match endpoint.replication().await {
@@ -61,12 +61,13 @@ pub async fn slot(client: &Client, options: &Options, endpoint: &Endpoint, facts
         let size = format!("the server keeps {} MiB of WAL for slot {name}", retained >> 20);
         findings.push(match Retention::of(retained, options.max_retained) {
             Retention::Fine => Finding::note(size),
-            Retention::Alarm | Retention::Full => {
-                Finding::warning(format!("{size}, half of max_retained or more"), "let driftless run, or drop the slot")
-            }
+            Retention::Alarm | Retention::Full => Finding::warning(
+                format!("{size}, half of max_retained or more"),
+                "run driftless to catch up, or drop the slot",
+            ),
         });
     }
-    if !state.failover && facts.provider() == Provider::Own && has_standbys(client).await? {
+    if !state.failover && facts.provider() == Provider::SelfHosted && has_standbys(client).await? {
         findings.push(Finding::warning(
             format!("slot {name} is not copied to standbys, so a failover causes a gap"),
             "with PostgreSQL 17 or later, drop the slot and let driftless create it again; the next run then resyncs the \
@@ -127,7 +128,7 @@ pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> 
             )
         }));
     }
-    findings.push(published(client, options, &wanted, &rights).await?);
+    findings.push(check_publication(client, options, &wanted, &rights).await?);
     Ok(findings)
 }
 
@@ -176,7 +177,7 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
     read.await.map_err(|error: tokio_postgres::Error| translate(&error, "look up the role's rights on tables"))
 }
 
-async fn published(
+async fn check_publication(
     client: &Client,
     options: &Options,
     wanted: &BTreeSet<TableName>,
@@ -215,7 +216,7 @@ async fn published(
     Ok(match (create, foreign) {
         (true, None) if begun => Finding::warning(
             format!("publication {name} does not publish {}, which causes a gap", lacks.join(", ")),
-            "let driftless run: it corrects the publication and compares all tables",
+            "run driftless: it corrects the publication and compares all tables",
         ),
         (true, None) => Finding::note(format!("driftless will create or correct publication {name}")),
         (false, _) => Finding::error(format!("the role may not create publication {name} in the database"), by_hand),

@@ -1,8 +1,8 @@
 //! Creates the database of a destination, if the server does not have it.
 //!
 //! Teleport creates its own database through a connection to database `postgres` of the same server. driftless does the
-//! same, with the same encoding and collation. Other applications choose these themselves, so driftless never creates
-//! the database of a raw destination.
+//! same, with the same encoding and collation. It never creates the database of a raw destination, because it does not
+//! know which encoding and collation the application needs.
 
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::model::{Finding, Layout};
 
 /// A database that every server has. driftless connects to it to create another one, as Teleport does.
-const OTHER: &str = "postgres";
+const MAINTENANCE_DATABASE: &str = "postgres";
 
 fn statement(endpoint: &Endpoint, layout: Layout) -> String {
     let name = quoted(&endpoint.info().dbname);
@@ -30,10 +30,10 @@ fn statement(endpoint: &Endpoint, layout: Layout) -> String {
 ///
 /// # Errors
 /// Any connection error, except that the database does not exist.
-async fn elsewhere(endpoint: &Endpoint) -> Result<Option<Client>> {
+async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Client>> {
     match endpoint.session(&Session::ADMIN).await {
         Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
-            endpoint.to_database(OTHER).session(&Session::ADMIN).await.map(Some)
+            endpoint.to_database(MAINTENANCE_DATABASE).session(&Session::ADMIN).await.map(Some)
         }
         session => session.map(|_| None),
     }
@@ -43,8 +43,8 @@ async fn elsewhere(endpoint: &Endpoint) -> Result<Option<Client>> {
 ///
 /// # Errors
 /// Config, with the statement to run, if the role may not create it or the layout is raw.
-pub async fn make(endpoint: &Endpoint, layout: Layout) -> Result<()> {
-    let Some(client) = elsewhere(endpoint).await? else { return Ok(()) };
+pub async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
+    let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(()) };
     let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
     let attempt = format!("open database {name:?} at the destination: it does not exist");
     if layout == Layout::Raw {
@@ -72,7 +72,7 @@ pub async fn make(endpoint: &Endpoint, layout: Layout) -> Result<()> {
 /// # Errors
 /// Any connection error, except that the database does not exist.
 pub async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
-    let Some(client) = elsewhere(endpoint).await? else { return Ok(None) };
+    let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(None) };
     let sql = "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";
     let may: Result<bool, _> = client.query_one_scalar(sql, &[]).await;
     let may = may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;

@@ -1,5 +1,5 @@
-//! Reads facts of a server that matter for a comparison with another one: its clock, its encoding, and objects such as
-//! triggers and views.
+//! Reads the properties that driftless compares between two servers: clock, encoding, and objects such as triggers and
+//! views.
 
 use std::time::SystemTime;
 
@@ -10,11 +10,11 @@ use crate::backends::postgres::conn::translate;
 use crate::error::Result;
 
 /// Asks for the server's time in seconds since 1970, and for the database's encoding.
-const ITSELF: &str =
+const CLOCK_AND_ENCODING: &str =
     "select extract(epoch from pg_catalog.clock_timestamp())::float8, pg_catalog.getdatabaseencoding()::text";
 
-/// Finds objects that belong to the given tables, or are in their schemas, and that a copy of the rows does not
-/// include. Leaves out what extensions created, and what partitions inherit from their table.
+/// Finds objects of the given tables and their schemas that driftless does not copy. Skips objects that belong to
+/// extensions, and objects that partitions inherit.
 const OBJECTS: &str = "
 with tab as (
     select c.oid, c.relkind, n.nspname || '.' || c.relname as name
@@ -44,11 +44,11 @@ where n.nspname = any($1) and ('pg_catalog.pg_proc'::regclass, f.oid) not in (se
 order by 1, 2";
 
 /// Returns how many seconds the server's clock is ahead of the local one, and the database's encoding.
-pub async fn itself(client: &Client) -> Result<(i64, String)> {
+pub async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
     let failed = |error| translate(&error, "read the clock of a PostgreSQL server");
     let here = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
     let before = here();
-    let row = client.query_one(ITSELF, &[]).await.map_err(failed)?;
+    let row = client.query_one(CLOCK_AND_ENCODING, &[]).await.map_err(failed)?;
     let there: f64 = row.try_get(0).map_err(failed)?;
     // The server read its clock between `before` and now. A time in this range counts as no difference.
     let ahead = there - there.clamp(before, here());

@@ -26,7 +26,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the name of the partition under which checkpoints record positions of `slot`, a slot of this database.
+    /// Returns the partition id that checkpoints use for `slot` in this database.
     pub fn partition(&self, slot: &str) -> PartitionId {
         PartitionId::new(format!("pg/{}/{}/{slot}", self.system, self.database_oid))
     }
@@ -60,7 +60,8 @@ fn column(rows: &[TextRow], at: usize) -> Option<&str> {
     rows.first()?.get(at)?.as_deref()
 }
 
-/// Returns the points where the server's history left the ancestors of `timeline`, oldest first. Timeline 1 has none.
+/// Returns the positions at which the server branched off each ancestor of `timeline`, oldest first. Timeline 1 has
+/// none.
 pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<Fork>> {
     if timeline <= 1 {
         return Ok(Vec::new());
@@ -80,11 +81,11 @@ pub async fn flushed(client: &Client) -> Result<Lsn> {
     text.map_err(|error| translate(&error, END))?.parse()
 }
 
-/// Finds the position at which a stream has delivered every transaction that has ended.
+/// Finds the position that a stream must reach to have delivered every finished transaction.
 ///
-/// A server flushes whole pages, so the flushed log may end within a record of an open transaction. A stream cannot
-/// reach that end before the transaction writes more. So until another transaction ends, no call returns a position
-/// after the last record that the first call found.
+/// A server flushes whole pages, so the flushed log may end inside a record of an open transaction. A stream cannot
+/// reach that position until the transaction writes more. So the result is capped at the end of a whole record, and the
+/// cap moves only when another transaction ends.
 #[derive(Debug, Default)]
 pub struct Ended(Option<(String, Lsn)>);
 
@@ -110,10 +111,10 @@ impl Ended {
         let (flushed, written, offset, snapshot): (&str, Option<&str>, Option<i32>, Option<String>) =
             read().map_err(|error: tokio_postgres::Error| translate(&error, END))?;
         let written = written.map(str::parse::<Lsn>).transpose()?.zip(offset);
-        Ok(self.place(flushed.parse()?, written.map(|(at, offset)| before_header(at, offset)).zip(snapshot)))
+        Ok(self.capped(flushed.parse()?, written.map(|(at, offset)| before_header(at, offset)).zip(snapshot)))
     }
 
-    fn place(&mut self, flushed: Lsn, now: Option<(Lsn, String)>) -> Lsn {
+    fn capped(&mut self, flushed: Lsn, now: Option<(Lsn, String)>) -> Lsn {
         let Some((written, snapshot)) = now else { return flushed };
         match &self.0 {
             Some((last, at)) if *last == snapshot => flushed.min(*at),
@@ -144,13 +145,13 @@ mod tests {
     fn an_open_transaction_does_not_move_the_head() {
         let mut ended = Ended::default();
         let now = |written, snapshot: &str| Some((Lsn(written), snapshot.to_owned()));
-        assert_eq!(ended.place(Lsn(100), now(100, "7:7:")), Lsn(100));
+        assert_eq!(ended.capped(Lsn(100), now(100, "7:7:")), Lsn(100));
         // The open transaction writes beyond the end of a page, and the server flushes that page.
-        assert_eq!(ended.place(Lsn(8192), now(9000, "7:7:")), Lsn(100));
+        assert_eq!(ended.capped(Lsn(8192), now(9000, "7:7:")), Lsn(100));
         // Another transaction commits.
-        assert_eq!(ended.place(Lsn(9100), now(9100, "7:9:7")), Lsn(9100));
-        assert_eq!(ended.place(Lsn(16384), now(17000, "7:9:7")), Lsn(9100));
-        assert_eq!(ended.place(Lsn(50), None), Lsn(50), "a standby has replayed whole records");
+        assert_eq!(ended.capped(Lsn(9100), now(9100, "7:9:7")), Lsn(9100));
+        assert_eq!(ended.capped(Lsn(16384), now(17000, "7:9:7")), Lsn(9100));
+        assert_eq!(ended.capped(Lsn(50), None), Lsn(50), "a standby has replayed whole records");
     }
 
     #[test]

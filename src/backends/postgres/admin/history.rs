@@ -6,12 +6,12 @@
 use crate::backends::postgres::wire::lsn::Lsn;
 use crate::error::{Error, Result};
 
-/// The point where a server's history left an older timeline.
+/// The point where a server branched off an older timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
     /// Number of the older timeline.
     pub timeline: u32,
-    /// The position of the branch. What the older timeline has after it is not part of the server's history.
+    /// The position of the branch. Later records of the older timeline are not part of the server's history.
     pub at: Lsn,
 }
 

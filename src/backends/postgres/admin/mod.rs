@@ -1,12 +1,11 @@
 //! Creates and checks what driftless needs at a server, and tells the operator what is wrong.
 //!
-//! - [`slot`] and [`publication`] create, inspect and remove what their names say.
-//! - [`head`] finds the end of the server's log. [`pin`] uses these three to find a position from which the server
-//!   keeps all changes.
-//! - [`database`] creates the database of a destination, and [`facts`] tells what matters in a comparison of two
-//!   servers.
+//! - [`slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
+//! - [`head`] finds the end of the server's log. [`pin`] uses these three modules to find a position from which the
+//!   server keeps all changes.
+//! - [`database`] creates the database of a destination. [`facts`] reads the properties to compare between two servers.
 //! - [`prove`] decides whether a stream can continue from a saved position.
-//! - [`check`] finds problems before they matter, and [`unseen`] finds what a copy leaves out.
+//! - [`check`] runs the preflight checks, and [`unseen`] finds data that is not copied.
 //!
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
 

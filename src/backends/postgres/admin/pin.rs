@@ -1,8 +1,8 @@
-//! Takes a pin: a position in the server's log from which the source keeps everything.
+//! Takes a pin: a position in the server's log from which the source keeps all changes.
 //!
-//! The order is publication, slot, pin. So the publication exists at every position after the pin, and the slot has
-//! confirmed nothing beyond the pin. If another program alters the publication meanwhile, driftless takes the pin
-//! again.
+//! driftless creates the publication first, then the slot, and then takes the pin. So the publication exists at every
+//! position after the pin, and the slot has confirmed nothing beyond the pin. If another program alters the publication
+//! meanwhile, driftless takes the pin again.
 //!
 //! A transaction becomes visible a moment after its commit is in the log. If it waits for a synchronous standby, that
 //! moment is long. So [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
@@ -22,9 +22,9 @@ use crate::model::Checkpoint;
 use crate::telemetry::waits::Waiting;
 
 /// LIMIT: time between two log lines about the same wait.
-const SAY_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: pause between two checks for the oldest open transaction. A commit takes milliseconds to become visible.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A pin, and how it was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +46,8 @@ impl Pin {
     }
 }
 
-/// Creates publication and slot, if they are missing or unusable, and takes a pin. `tables` are the replicated tables;
-/// each has a usable key. `followed`: this source's tail is reading the slot, and must not be disconnected.
+/// Creates publication and slot, if they are missing or unusable, and takes a pin. Each of `tables` must have a usable
+/// key. Pass `followed` if this source's own tail is reading the slot, so that it stays connected.
 pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], followed: bool) -> Result<Pin> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let publication = options.publication();
@@ -63,7 +63,7 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
     } else {
         slot::freed(&client, &name, endpoint.application_name()).await?
     };
-    // After a failover or restore, keep the slot only if its confirmed position is after the fork of timelines, see
+    // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
     let fork = head::ancestors(&mut conn, identity.timeline).await?.pop();
     let confirmed = state.as_ref().and_then(|state| state.confirmed).filter(|_| !followed);
@@ -87,12 +87,12 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
             tracing::warn!(slot = name, why, "dropping a replication slot that can no longer be used");
             slot::drop(&client, &name).await?;
         }
-        slot::create(&mut conn, &client, &name, SAY_EVERY).await?;
+        slot::create(&mut conn, &client, &name, LOG_INTERVAL).await?;
     }
     loop {
-        // For each change, the server uses the publication as it was at the time of the change. So the pin must come
-        // after all changes made before the publication was last altered, even if another program altered it.
-        if is_altered_lately(&client, &publication).await? {
+        // The server decodes each change with the publication as it was at that time. So the pin must come after all
+        // changes that predate the last ALTER PUBLICATION, even if another program ran it.
+        if has_transaction_older_than_publication(&client, &publication).await? {
             wait_until_visible(&client).await?;
         }
         let published = publication::inspect(&client, &publication).await?;
@@ -104,7 +104,7 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
     }
 }
 
-/// Returns the position up to which the stream's slot was read, if the slot exists and is usable.
+/// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
 pub async fn kept(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
@@ -122,9 +122,8 @@ fn usable(state: Option<&SlotState>, name: &str, identity: &Identity, endpoint: 
     Ok(state.dead().is_none() && state.confirmed.is_some())
 }
 
-/// Fails if this stream cannot read the slot `name`, whatever `manage` allows. `ours` is the stream's database. Slots
-/// belong to the whole server, so a slot of this name may belong to a pipeline of another database. Waiting for that
-/// pipeline to free the slot would not help.
+/// Fails if the slot `name` belongs to another database, program or server. `ours` is the stream's database. Slot names
+/// are server-wide, so a pipeline of another database may own the slot. Neither `manage` nor waiting helps then.
 ///
 /// # Errors
 /// Config or Refused; Transient while this stream's last session still exists.
@@ -134,7 +133,7 @@ pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endp
             "use replication slot {name}: it belongs to database {database:?}; choose another `name` for this pipeline"
         )));
     }
-    state.usable_by(name, endpoint.application_name()).map_err(Error::by_the_other_side)?;
+    state.usable_by(name, endpoint.application_name()).map_err(Error::blame_server)?;
     if state.synced {
         // Not a Config error: after the standby is promoted, driftless can use the slot.
         return Err(Error::refused(format!(
@@ -146,7 +145,7 @@ pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endp
 }
 
 /// Whether a transaction is open that began before the last change of the publication.
-async fn is_altered_lately(client: &Client, publication: &str) -> Result<bool> {
+async fn has_transaction_older_than_publication(client: &Client, publication: &str) -> Result<bool> {
     let sql = "select coalesce(bool_or(pg_catalog.age(altered) between 0 and pg_catalog.age(oldest::xid)), false) \
          from (select p.xmin from pg_catalog.pg_publication p where p.pubname = $1 \
              union all select r.xmin from pg_catalog.pg_publication_rel r \
@@ -155,8 +154,7 @@ async fn is_altered_lately(client: &Client, publication: &str) -> Result<bool> {
     client.query_one_scalar(sql, &[&publication]).await.map_err(|error| translate(&error, WAITING))
 }
 
-/// Waits for at most `patience`. Returns whether every transaction that was open at the start has ended, so that a pin
-/// would be quick.
+/// Returns whether all open transactions end within `patience`. If they do, taking a pin would be quick.
 pub async fn is_quick(client: &Client, patience: Duration) -> Result<bool> {
     match tokio::time::timeout(patience, wait_until_visible(client)).await {
         Ok(ended) => ended.map(|()| true),
@@ -170,16 +168,16 @@ async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
     client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, WAITING))
 }
 
-/// Returns a new transaction number, which is above those of all open transactions. The upper end of a snapshot is not
-/// enough: it is the number after the newest transaction that has *ended*. `None` on a standby, where everything
-/// replayed is visible at once.
-pub async fn above_open(client: &Client) -> Result<Option<i64>> {
+/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` would not do:
+/// it only follows the newest transaction that has *ended*. `None` on a standby, where replayed changes are visible at
+/// once.
+pub async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
     let sql =
         "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";
     number(client, sql).await
 }
 
-/// Whether every transaction with a number below `next` has ended.
+/// Whether every transaction with an id below `next` has ended.
 pub async fn have_ended(client: &Client, next: i64) -> Result<bool> {
     let sql = "select pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::pg_catalog.text::int8";
     Ok(number(client, sql).await?.is_some_and(|oldest| oldest >= next))
@@ -187,16 +185,16 @@ pub async fn have_ended(client: &Client, next: i64) -> Result<bool> {
 
 /// Waits until every transaction that is open now has ended.
 async fn wait_until_visible(client: &Client) -> Result<()> {
-    let Some(next) = above_open(client).await? else { return Ok(()) };
-    let (mut said, waits) = (Instant::now(), Waiting::told("open transactions of the source to end"));
+    let Some(next) = next_transaction_id(client).await? else { return Ok(()) };
+    let (mut logged_at, waits) = (Instant::now(), Waiting::told("open transactions of the source to end"));
     while !have_ended(client, next).await? {
-        if said.elapsed() >= SAY_EVERY {
-            said = Instant::now();
+        if logged_at.elapsed() >= LOG_INTERVAL {
+            logged_at = Instant::now();
             let who = open_transactions(client).await.unwrap_or_default().join(", ");
             tracing::warn!(waits_for = who, "waiting for open transactions to end; end them to continue at once");
             waits.names(format!("open transactions of the source to end: {who}"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

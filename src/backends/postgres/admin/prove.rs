@@ -1,11 +1,11 @@
 //! Decides whether a stream can continue from a saved position, or whether that position is lost.
 //!
-//! This module asks no server. If a stream asks for changes before the position that the slot has confirmed, the server
-//! silently skips them. If it asks for a position beyond the end of the server's log, the server silently waits
-//! forever. So this module checks both before a stream is opened.
+//! This module is pure. If a stream starts before the slot's confirmed position, the server silently skips the changes
+//! in between. If it starts beyond the end of the log, the server silently waits forever. So this module checks both
+//! before a stream is opened.
 //!
-//! A position does not name its timeline. So a position after a fork of timelines is valid only if the slot's confirmed
-//! position is after that fork, too: only a reader of the new timeline can have confirmed such a position.
+//! A position does not name its timeline. So a position after a timeline switch is valid only if the slot's confirmed
+//! position is after that switch too. Only a reader of the new timeline can have confirmed it.
 
 use crate::backends::postgres::admin::head::Identity;
 use crate::backends::postgres::admin::history::Fork;
@@ -14,14 +14,14 @@ use crate::backends::postgres::wire::lsn::Lsn;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Position};
 
-/// What is known of a server when a stream is opened.
+/// The state of a server at the time when a stream is opened.
 #[derive(Clone, Debug)]
 pub struct Server<'a> {
     /// The server's identity.
     pub identity: &'a Identity,
-    /// The end of its log.
+    /// The end of the server's flushed log.
     pub flushed: Lsn,
-    /// Ancestors of its timeline, oldest first.
+    /// Ancestors of the server's timeline, oldest first.
     pub ancestors: &'a [Fork],
 }
 
@@ -60,7 +60,7 @@ pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &C
             server.flushed
         ));
     }
-    // The position is lost if it is after a fork that the slot has not passed. The error names the newest such fork.
+    // The checkpoint is lost if a timeline switch lies between the slot's position and it. Report the newest switch.
     match server.ancestors.iter().rev().find(|fork| confirmed <= fork.at && from > fork.at) {
         Some(fork) => lost(format!(
             "the server left timeline {} at {}, before the checkpoint {from}: it lacks the changes that driftless read \

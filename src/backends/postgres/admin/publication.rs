@@ -1,10 +1,9 @@
-//! Manages the publication of a stream. It contains exactly the replicated tables, and never a table whose updates
-//! would fail because it is published.
+//! Manages the publication of a stream, so that it contains exactly the replicated tables.
 //!
-//! If a table without a replica identity is published, its UPDATEs and DELETEs fail at the source. So one transaction
-//! adds the tables, which locks them, and then checks them. It rolls back if a table has no replica identity. A table
-//! that loses its key later is taken out, see [`relieve`]. Invariants: never FOR ALL TABLES or IN SCHEMA, no row
-//! filters, no column lists; changes of partitions come under their root's name.
+//! If a table without a replica identity is published, its UPDATEs and DELETEs fail at the source. So driftless adds
+//! (and thereby locks) the tables and checks them in one transaction. It rolls back if a table has no replica identity.
+//! [`withdraw_keyless`] removes a table that loses its key later. Invariants: never FOR ALL TABLES or IN SCHEMA, no row
+//! filters, no column lists; changes of partitions are published under their root table's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +21,7 @@ pub struct State {
     pub all_tables: bool,
     /// Schemas that the publication publishes as a whole.
     pub schemas: Vec<String>,
-    /// Whether the publication publishes inserts, updates, deletes and truncates, and changes of partitions as those of
-    /// their root.
+    /// Whether the publication publishes inserts, updates, deletes and truncates, with `publish_via_partition_root`.
     pub complete: bool,
     /// The publication's tables, and whether each has a filter for rows or columns.
     pub tables: BTreeMap<TableName, bool>,
@@ -41,7 +39,7 @@ impl State {
             || self.tables.get(&TableName::new(schema, name)) == Some(&false)
     }
 
-    /// Whether all changes of `table` are published, and in the way that a stream needs.
+    /// Whether the publication has the options that driftless needs, and publishes `table` unfiltered.
     pub fn brings(&self, table: &TableName) -> bool {
         self.complete && self.publishes(&table.schema, &table.name)
     }
@@ -82,7 +80,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<State>> {
         let (all_tables, complete, version) = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
         Ok(Some(State { all_tables, schemas, complete, tables, version, entries }))
     };
-    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "look at a publication"))
+    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a publication"))
 }
 
 const OPTIONS: &str = "publish = 'insert, update, delete, truncate', publish_via_partition_root = true";
@@ -139,11 +137,11 @@ pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: b
     let statements = plan(name, inspect(client, name).await?.as_ref(), &wanted)?;
     let attempt = format!("set up publication {name}");
     if statements.is_empty() {
-        return refuse_strays(client, &wanted, &attempt).await.map(|()| false);
+        return require_replica_identity(client, &wanted, &attempt).await.map(|()| false);
     }
     let by_hand = statements.join("; ");
     if !manage {
-        refuse_strays(client, &wanted, &attempt).await?;
+        require_replica_identity(client, &wanted, &attempt).await?;
         return Err(Error::config(format!("{attempt}: manage.publication is off; run: {by_hand}")));
     }
     let run = async {
@@ -153,7 +151,7 @@ pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: b
         client.batch_execute(&by_hand).await
     };
     let changed = match run.await {
-        Ok(()) => refuse_strays(client, &wanted, &attempt).await,
+        Ok(()) => require_replica_identity(client, &wanted, &attempt).await,
         Err(error) => {
             let code = error.code().cloned();
             let error = translate(&error, &attempt);
@@ -189,13 +187,13 @@ pub async fn version(client: &Client, name: &str) -> Result<String> {
            sum(pg_catalog.hashtextextended(r.oid || ' ' || r.prrelid::pg_catalog.regclass, 0)) \
            from pg_catalog.pg_publication_rel r where r.prpubid = p.oid), 0) \
          from pg_catalog.pg_publication p where p.pubname = $1), '')";
-    client.query_one_scalar(sql, &[&name]).await.map_err(|error| translate(&error, "look at a publication"))
+    client.query_one_scalar(sql, &[&name]).await.map_err(|error| translate(&error, "inspect a publication"))
 }
 
 /// SQL condition: table `c` has no replica identity. Like the server (RelationGetIndexList), the condition ignores a
 /// key that is not valid, unique and immediate. A partitioned table has no rows of its own, so its leaf partitions
 /// count.
-const UNIDENTIFIED: &str = "c.relkind = 'r' and c.relreplident <> 'f' and not exists ( \
+const NO_REPLICA_IDENTITY: &str = "c.relkind = 'r' and c.relreplident <> 'f' and not exists ( \
      select from pg_catalog.pg_index i where i.indrelid = c.oid and i.indisvalid and i.indisunique and i.indimmediate \
        and case c.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident else false end)";
 
@@ -208,14 +206,14 @@ pub async fn broken(client: &Client, name: &str) -> Result<Vec<TableName>> {
            join pg_catalog.pg_namespace n on n.oid = t.relnamespace \
          where p.pubname = $1 and (p.pubupdate or p.pubdelete) and exists (select from ( \
              select t.oid union select relid from pg_catalog.pg_partition_tree(t.oid)) leaf \
-           join pg_catalog.pg_class c using (oid) where {UNIDENTIFIED}) order by 1, 2"
+           join pg_catalog.pg_class c using (oid) where {NO_REPLICA_IDENTITY}) order by 1, 2"
     );
     names(client.query(&sql, &[&name]).await)
 }
 
 /// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
 /// refuses the application's updates of it. Does nothing without `manage`, or if the role lacks the right.
-pub async fn relieve(client: &Client, name: &str, manage: bool) -> Result<()> {
+pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
     let broken = if manage { broken(client, name).await? } else { Vec::new() };
     if broken.is_empty() {
         return Ok(());
@@ -251,17 +249,17 @@ pub fn without(name: &str, tables: &[TableName]) -> String {
     format!("alter publication {} drop table {}", quoted(name), list(tables))
 }
 
-/// Calls [`relieve`], and fails if the table with object id `oid` is still published. The table had no key at the
-/// stream's current position.
+/// Handles a change of table `oid` from a time when the table had no key. Calls [`withdraw_keyless`], and fails if the
+/// table is still published.
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
 pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -> Result<()> {
-    relieve(client, name, manage).await?;
+    withdraw_keyless(client, name, manage).await?;
     let sql = "select exists (select from pg_catalog.pg_publication_rel r \
          join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = $2)";
     let is_published: Result<bool, _> = client.query_one_scalar(sql, &[&name, &oid]).await;
-    if !is_published.map_err(|error| translate(&error, "look at a publication"))? {
+    if !is_published.map_err(|error| translate(&error, "inspect a publication"))? {
         return Ok(());
     }
     let broken = broken(client, name).await?;
@@ -286,7 +284,7 @@ async fn alter(client: &Client, sql: &str) -> Result<(), tokio_postgres::Error> 
 }
 
 /// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
-pub async fn unidentified(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
+pub async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
     let (schemas, names_of): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let sql = format!(
         "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) \
@@ -294,7 +292,7 @@ pub async fn unidentified(client: &Client, tables: &BTreeSet<TableName>) -> Resu
            join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t), \
          leaves as (select oid from wanted union select p.relid from wanted, pg_catalog.pg_partition_tree(wanted.oid) p) \
          select n.nspname::text, c.relname::text from leaves join pg_catalog.pg_class c using (oid) \
-           join pg_catalog.pg_namespace n on n.oid = c.relnamespace where {UNIDENTIFIED} order by 1, 2"
+           join pg_catalog.pg_namespace n on n.oid = c.relnamespace where {NO_REPLICA_IDENTITY} order by 1, 2"
     );
     names(client.query(&sql, &[&schemas, &names_of]).await)
 }
@@ -302,18 +300,18 @@ pub async fn unidentified(client: &Client, tables: &BTreeSet<TableName>) -> Resu
 fn names(rows: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Vec<TableName>> {
     let name = |row: &Row| Ok(TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?));
     let names = rows.and_then(|rows| rows.iter().map(name).collect::<Result<_, tokio_postgres::Error>>());
-    names.map_err(|error| translate(&error, "look at the replica identity of tables"))
+    names.map_err(|error| translate(&error, "check the replica identity of tables"))
 }
 
-async fn refuse_strays(client: &Client, tables: &BTreeSet<TableName>, attempt: &str) -> Result<()> {
-    let strays: Vec<_> = unidentified(client, tables).await?.iter().map(ToString::to_string).collect();
-    if strays.is_empty() {
+async fn require_replica_identity(client: &Client, tables: &BTreeSet<TableName>, attempt: &str) -> Result<()> {
+    let keyless: Vec<_> = without_identity(client, tables).await?.iter().map(ToString::to_string).collect();
+    if keyless.is_empty() {
         return Ok(());
     }
     Err(Error::config(format!(
         "{attempt}: these tables have no replica identity, so the source would refuse their updates and deletes: {}; \
          give each a primary key that is not deferrable, or run: alter table <table> replica identity full",
-        strays.join(", ")
+        keyless.join(", ")
     )))
 }
 

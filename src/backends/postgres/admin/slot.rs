@@ -41,11 +41,11 @@ pub struct SlotState {
     pub invalidation: Option<String>,
     /// Bytes of log that the server keeps for the slot.
     pub retained: Option<u64>,
-    /// Bytes of log that can still be written before the slot is in danger; `None` without a limit.
+    /// Bytes of log that can still be written before the server may invalidate the slot; `None` without a limit.
     pub safe: Option<i64>,
     /// Whether standbys get a copy of the slot.
     pub failover: bool,
-    /// Whether the slot is itself such a copy, at a standby.
+    /// Whether this is a standby's copy of the primary's slot.
     pub synced: bool,
 }
 
@@ -59,8 +59,8 @@ impl SlotState {
         }
     }
 
-    /// Whether the server keeps much log although the reader has confirmed nearly all of it. Then an open transaction
-    /// at the source holds the slot back, and a faster reader would not help. `limit` is `max_retained`, in bytes.
+    /// Whether an open transaction at the source holds the slot back, so that a faster reader would not help. The sign
+    /// is much retained WAL of which the reader has confirmed nearly all. `limit` is `max_retained`, in bytes.
     pub fn is_held_back(&self, limit: u64) -> bool {
         let (Some(restart), Some(confirmed), Some(retained)) = (self.restart, self.confirmed, self.retained) else {
             return false;
@@ -103,7 +103,7 @@ impl SlotState {
 
 /// Reads the state of the slot `name`; `None` if it does not exist.
 pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
-    let attempt = "look at a replication slot";
+    let attempt = "inspect a replication slot";
     // Columns that only later versions of PostgreSQL have are read through JSON, where a missing column is null.
     let sql = format!(
         "select s.plugin::text, s.database::text, s.temporary, s.active_pid, a.application_name, s.wal_status, \
@@ -137,30 +137,30 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
     read.await.map_err(|error: tokio_postgres::Error| translate(&error, attempt))
 }
 
-/// LIMIT: how often [`freed`] checks a slot that an earlier process of the stream still uses, and the pause between two
-/// checks. If the slot is still in use then, the engine retries the whole attempt.
-const FREED: (u32, Duration) = (10, Duration::from_millis(500));
+/// LIMIT: the number of times that [`freed`] checks a busy slot, and the pause between checks. If the slot is still
+/// busy after that, the engine retries the whole attempt.
+const BUSY_SLOT_POLLS: (u32, Duration) = (10, Duration::from_millis(500));
 
-/// Ends the session of a reader that has not answered for 15 seconds; driftless answers at least every ten. Ends
-/// nothing if the role lacks `pg_read_all_stats`: then the server hides the reader's state from it.
-const EXPEL: &str = "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_replication \
+/// Terminates a reader that has been silent for 15 seconds; driftless reports at least every ten. Has no effect if the
+/// role lacks `pg_read_all_stats`, because the role then cannot see the reader's state.
+const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_replication \
      where pid = $1 and state is not null and coalesce(reply_time, backend_start) < pg_catalog.now() - interval '15 seconds'";
 
-/// Like [`inspect`], but first waits up to five seconds until no earlier process of the stream uses the slot. Ends the
-/// session of a process that is suspended or has lost its network: it would keep the slot until the server gives up.
+/// Like [`inspect`], but first waits up to five seconds for an earlier process of this stream to release the slot. If
+/// that process is suspended or cut off from the network, terminates its session.
 pub async fn freed(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
-    for _ in 0..FREED.0 {
+    for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;
         let user = state.as_ref().and_then(|state| state.user.as_ref());
         let Some((pid, _)) = user.filter(|(_, user)| user.as_deref() == Some(application_name)) else {
             return Ok(state);
         };
-        match client.query(EXPEL, &[pid]).await {
+        match client.query(TERMINATE_SILENT_READER, &[pid]).await {
             // Without an SQLSTATE, the connection is broken. Otherwise wait, even if the role may not end the session.
             Err(error) if error.code().is_none() => {
                 return Err(translate(&error, "end the session of an earlier process"));
             }
-            _ => tokio::time::sleep(FREED.1).await,
+            _ => tokio::time::sleep(BUSY_SLOT_POLLS.1).await,
         }
     }
     inspect(client, name).await
@@ -171,9 +171,9 @@ pub fn statement(name: &str) -> String {
     format!("select pg_create_logical_replication_slot({}, '{PLUGIN}')", literal(name))
 }
 
-/// Creates the slot `name`. Returns the position from which it keeps everything. The server first waits for the end of
-/// all transactions that are running. So at the interval `every`, the session `side` asks which transactions these are.
-pub async fn create(conn: &mut ReplicationConn, side: &Client, name: &str, every: Duration) -> Result<Lsn> {
+/// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
+/// open transactions to end. Meanwhile this function logs them at the interval `every`, querying through `monitor`.
+pub async fn create(conn: &mut ReplicationConn, monitor: &Client, name: &str, every: Duration) -> Result<Lsn> {
     let attempt = format!("create replication slot {name}");
     let rows = conn.simple_query("select pg_catalog.pg_backend_pid()").await.map_err(|e| e.during(&attempt))?;
     let pid: i32 = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok()).unwrap_or(conn.backend_pid);
@@ -182,7 +182,7 @@ pub async fn create(conn: &mut ReplicationConn, side: &Client, name: &str, every
     let mut answer = None;
     if version >= 170_000 {
         let failover = command("(SNAPSHOT 'nothing', FAILOVER)");
-        match patiently(conn.simple_query(&failover), side, pid, (&attempt, every)).await {
+        match wait_and_log_blockers(conn.simple_query(&failover), monitor, pid, (&attempt, every)).await {
             Err(QueryError::Server(error)) if !matches!(error.code.as_str(), "42710" | "53400") => tracing::warn!(
                 slot = name,
                 code = error.code,
@@ -195,15 +195,15 @@ pub async fn create(conn: &mut ReplicationConn, side: &Client, name: &str, every
         Some(answer) => answer,
         None => {
             let plain = command(if version >= 150_000 { "(SNAPSHOT 'nothing')" } else { "NOEXPORT_SNAPSHOT" });
-            patiently(conn.simple_query(&plain), side, pid, (&attempt, every)).await
+            wait_and_log_blockers(conn.simple_query(&plain), monitor, pid, (&attempt, every)).await
         }
     };
-    let rows = answer.map_err(|error| explained(error, &attempt))?;
+    let rows = answer.map_err(|error| with_advice(error, &attempt))?;
     let point = rows.first().and_then(|row| row.get(1)?.as_deref()?.parse().ok());
     point.ok_or_else(|| Error::corrupt(format!("{attempt}: the server's answer has an unexpected form")))
 }
 
-fn explained(error: QueryError, attempt: &str) -> Error {
+fn with_advice(error: QueryError, attempt: &str) -> Error {
     let in_recovery = matches!(&error, QueryError::Server(error) if error.message.contains("recovery"));
     let advice = match error.code() {
         Some(_) if in_recovery => "this server is a standby: promote it, or name its primary in `src`",
@@ -224,16 +224,20 @@ fn explained(error: QueryError, attempt: &str) -> Error {
     Error::refused(format!("{}; {advice}", error.during(attempt)))
 }
 
-/// Waits for `work`. At the interval `every`, the session `side` asks what blocks the server process `pid`, and
-/// driftless logs it.
-async fn patiently<T>(work: impl Future<Output = T>, side: &Client, pid: i32, (attempt, every): (&str, Duration)) -> T {
+/// Awaits `work`. At the interval `every`, queries through `monitor` what blocks the server process `pid`, and logs it.
+async fn wait_and_log_blockers<T>(
+    work: impl Future<Output = T>,
+    monitor: &Client,
+    pid: i32,
+    (attempt, every): (&str, Duration),
+) -> T {
     let mut work = std::pin::pin!(work);
     let waits = Waiting::told("the source's server to create the replication slot");
     loop {
         if let Ok(done) = tokio::time::timeout(every, work.as_mut()).await {
             return done;
         }
-        match blockers(side, pid).await {
+        match blockers(monitor, pid).await {
             Ok(who) if !who.is_empty() => {
                 let who = who.join(", ");
                 tracing::warn!(
@@ -249,11 +253,11 @@ async fn patiently<T>(work: impl Future<Output = T>, side: &Client, pid: i32, (a
 }
 
 /// Lists what blocks the server process `pid`: `process 4711 (open for 12 s)`.
-pub(super) async fn blockers(side: &Client, pid: i32) -> Result<Vec<String>> {
+pub(super) async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
     let sql = "select b.pid, extract(epoch from pg_catalog.now() - a.xact_start)::int8 \
          from pg_catalog.unnest(pg_catalog.pg_blocking_pids($1)) b(pid) \
          left join pg_catalog.pg_stat_activity a on a.pid = b.pid";
-    let rows = side
+    let rows = monitor
         .query(sql, &[&pid])
         .await
         .map_err(|error| translate(&error, "ask which sessions block a server process"))?;
@@ -281,7 +285,7 @@ pub async fn drop(client: &Client, name: &str) -> Result<bool> {
     Ok(!rows.is_empty())
 }
 
-/// How close the source is to the limit for the log that it keeps for driftless.
+/// How close the WAL that the slot retains is to `max_retained`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Retention {
     /// Below half of the limit.

@@ -1,5 +1,5 @@
-//! Finds what the patterns of `tables` cover but driftless does not copy, such as materialized views. Comparing rows
-//! cannot reveal that.
+//! Finds data that `tables` matches but driftless does not copy, such as materialized views. A comparison of rows would
+//! miss it.
 //!
 //! Invariant: if `verify` finds no difference, everything in the database that the patterns cover was compared or is
 //! listed here.
@@ -29,7 +29,7 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
              where i.inhparent = c.oid and kn.nspname ~ '^_timescaledb_'))
     order by 1, 2";
 
-/// Lists what a copy of the source's tables leaves out. With `everything`, also lists what `check` and the log already
+/// Lists the source's data that is not copied. With `everything`, includes the items that `check` and the log already
 /// report.
 pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
@@ -53,7 +53,7 @@ pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) 
         let found = catalog::find(client, &Scope::Raw(patterns.to_vec()), Need::Scan).await?;
         for refusal in found.refused {
             let what = format!("table {} is not copied: {}", refusal.table, refusal.why);
-            all.push(Unseen { is_meant: true, ..Unseen::new(what, "") });
+            all.push(Unseen { is_requested: true, ..Unseen::new(what, "") });
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
         for sequence in catalog::sequences(client, &tables, patterns).await?.refused {
@@ -94,9 +94,9 @@ pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count
             continue;
         };
         for computed in &ours.generated {
-            all.extend(of_computed(sink, theirs, computed, count).await?);
+            all.extend(check_generated_column(sink, theirs, computed, count).await?);
         }
-        let known = |name: &str| ours.column(name).is_some() || computes(ours, name).is_some();
+        let known = |name: &str| ours.column(name).is_some() || generated_column(ours, name).is_some();
         let columns = theirs.columns.iter().chain(theirs.generated.iter().map(|generated| &generated.column));
         for column in columns.filter(|column| !known(&column.name)) {
             let what = format!(
@@ -111,7 +111,7 @@ pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count
         let free = catalog::sequences(source, &[], patterns).await?.values;
         sequences.extend(free.into_iter().map(|one| TableName::new(one.schema, one.name)));
         if count {
-            all.extend(left_behind(source, sink, patterns).await?);
+            all.extend(orphaned_tables(source, sink, patterns).await?);
         }
     }
     let sequences: Vec<TableName> = sequences.into_iter().collect();
@@ -130,7 +130,7 @@ pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count
 }
 
 /// Finds tables that driftless created in the destination, and that the source no longer has.
-async fn left_behind(source: &Client, sink: &Client, patterns: &[Pattern]) -> Result<Vec<Unseen>> {
+async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -> Result<Vec<Unseen>> {
     let is_there = async |client: &Client, table: &TableName| {
         let sql = "select exists(select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
              where n.nspname = $1 and c.relname = $2)";
@@ -150,19 +150,24 @@ async fn left_behind(source: &Client, sink: &Client, patterns: &[Pattern]) -> Re
     Ok(all)
 }
 
-fn computes<'s>(shape: &'s Shape, name: &str) -> Option<&'s Generated> {
+fn generated_column<'s>(shape: &'s Shape, name: &str) -> Option<&'s Generated> {
     shape.generated.iter().find(|generated| generated.column.name == name)
 }
 
 /// Checks `ours`, a generated column of the source. The stream lacks its values, so the destination must compute them
 /// with the source's expression. With `count`, counts the rows whose value differs from that expression.
-async fn of_computed(sink: &Client, theirs: &Shape, ours: &Generated, count: bool) -> Result<Option<Unseen>> {
+async fn check_generated_column(
+    sink: &Client,
+    theirs: &Shape,
+    ours: &Generated,
+    count: bool,
+) -> Result<Option<Unseen>> {
     let (name, table) = (&ours.column.name, theirs.full_name());
     let quoted = ddl::qualified(&theirs.schema, &theirs.name);
     let is_ordinary = theirs.column(name).is_some();
-    let same = computes(theirs, name).is_some_and(|theirs| theirs.column.default == ours.column.default);
+    let same = generated_column(theirs, name).is_some_and(|theirs| theirs.column.default == ours.column.default);
     let (false, Some(expression)) = (same, &ours.column.default) else { return Ok(None) };
-    if !is_ordinary && computes(theirs, name).is_none() {
+    if !is_ordinary && generated_column(theirs, name).is_none() {
         let what = format!("the destination's table {table} lacks column {name:?}, which the source computes");
         return Ok(Some(Unseen::new(what, "")));
     }

@@ -51,14 +51,14 @@ impl Candidate {
 }
 
 /// Chooses the key of the table `shape` from its indexes `candidates`. With `tail`, the server must log the key with
-/// every change. `strays` are the partitions whose replica identity differs from the table's.
+/// every change. `mismatched_partitions` are those whose replica identity differs from the table's.
 ///
 /// # Errors
-/// The reason why the table has no such key, and what helps.
+/// The reason why the table has no usable key, and how to fix that.
 pub fn choose<'c>(
     shape: &Shape,
     candidates: &'c [Candidate],
-    strays: &[String],
+    mismatched_partitions: &[String],
     tail: bool,
 ) -> Result<&'c Candidate, String> {
     let named = candidates.iter().find(|index| index.identity).filter(|_| shape.identity == Identity::Index);
@@ -81,13 +81,13 @@ pub fn choose<'c>(
         return Err(format!("its replica identity uses the index {:?}, which {flaw}", key.name));
     }
     if tail {
-        followed(shape, key, strays)?;
+        require_logged_key(shape, key, mismatched_partitions)?;
     }
     Ok(key)
 }
 
 /// Fails unless the server logs this key with every change.
-fn followed(shape: &Shape, key: &Candidate, strays: &[String]) -> Result<(), String> {
+fn require_logged_key(shape: &Shape, key: &Candidate, mismatched_partitions: &[String]) -> Result<(), String> {
     let quoted = ddl::qualified(&shape.schema, &shape.name);
     if shape.unlogged {
         return Err(format!("it is unlogged, so its changes are not in the WAL; run: alter table {quoted} set logged"));
@@ -106,10 +106,10 @@ fn followed(shape: &Shape, key: &Candidate, strays: &[String]) -> Result<(), Str
             key.name
         ));
     }
-    if !strays.is_empty() {
+    if !mismatched_partitions.is_empty() {
         return Err(format!(
             "the replica identity of these partitions differs from their table's: {}; set it to the table's",
-            strays.join(", ")
+            mismatched_partitions.join(", ")
         ));
     }
     Ok(())
@@ -174,9 +174,9 @@ mod tests {
     #[test]
     fn a_table_is_followed_only_if_its_log_carries_the_key() {
         let primary = [Candidate { primary: true, ..index("p") }];
-        let follow = |shape: Shape, strays: &[String]| {
-            choose(&shape, &primary, strays, false).unwrap();
-            choose(&shape, &primary, strays, true).map(|_| ())
+        let follow = |shape: Shape, mismatched_partitions: &[String]| {
+            choose(&shape, &primary, mismatched_partitions, false).unwrap();
+            choose(&shape, &primary, mismatched_partitions, true).map(|_| ())
         };
         follow(table(), &[]).unwrap();
         follow(Shape { identity: Identity::Full, ..table() }, &[]).unwrap();

@@ -65,7 +65,7 @@ pub enum Need {
 pub struct Refusal {
     /// Full name of the table.
     pub table: String,
-    /// The reason, and the statement that helps, if there is one.
+    /// The reason, with the statement that fixes it, if there is one.
     pub why: String,
 }
 
@@ -96,8 +96,8 @@ impl Found {
     }
 }
 
-/// Finds the tables of a scope and reads their definitions. The bodies (encoded rows) of all tables get one form: text
-/// or binary. Do not call it within a transaction: it begins its own.
+/// Finds the tables of a scope and reads their definitions. Chooses one row format, text or binary, for all tables. Do
+/// not call it within a transaction: it begins its own.
 ///
 /// # Errors
 /// Refused if a pattern matches no table that the role can see, or if Teleport's table is missing. Config if Teleport's
@@ -130,7 +130,10 @@ pub async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shap
         let mut found = read::tables(client, &oids, Need::Columns).await?;
         for shape in &mut found.tables {
             let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
-            follow(shape, source.ok_or_else(|| Error::bug("read the catalog: it returned an unexpected table"))?)?;
+            adopt_key_and_format(
+                shape,
+                source.ok_or_else(|| Error::bug("read the catalog: it returned an unexpected table"))?,
+            )?;
         }
         Ok(found.tables)
     })
@@ -169,8 +172,8 @@ async fn teleport(client: &Client, oid: u32, need: Need) -> Result<Found> {
     Ok(found)
 }
 
-/// Sets the key of a sink's table, and the form of its bodies (text or binary), to those of the source's table.
-fn follow(shape: &mut Shape, source: &Shape) -> Result<()> {
+/// Gives the sink's table `shape` the same key and row format (text or binary) as the source's table.
+fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
     shape.flat_key = source.flat_key;
     shape.binary = source.binary;
     let mut key = Vec::new();
@@ -242,8 +245,8 @@ pub struct Sequences {
     pub refused: Vec<String>,
 }
 
-/// Reads the state of all sequences that columns of `tables` (object ids) draw from, and of those that match a pattern
-/// and belong to no column. A sequence that cannot be read does not affect the others.
+/// Reads the state of the sequences that `tables` (object ids) use, and of the standalone sequences that match
+/// `patterns`. An unreadable sequence does not affect the others.
 pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) -> Result<Sequences> {
     let (mut found, mut readable) = (Sequences::default(), Vec::new());
     let mut all = read::sequences(client, tables).await?;
@@ -292,8 +295,8 @@ async fn in_transaction<T>(client: &Client, work: impl Future<Output = Result<T>
     }
 }
 
-/// Returns an error that names the locked tables, and the processes that have locked them. Not even the definitions of
-/// such tables can be read. `None` if the locks are gone.
+/// Returns an error that names the exclusively locked tables and the processes that hold the locks. Such a lock also
+/// blocks reading a table's definition. `None` if the locks are gone.
 async fn locked(client: &Client) -> Option<Error> {
     let sql = "select string_agg(format('%s by process %s', l.relation::regclass, l.pid), ', ') \
          from pg_locks l join pg_class c on c.oid = l.relation and c.relkind in ('r', 'p') \

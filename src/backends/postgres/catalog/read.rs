@@ -89,8 +89,7 @@ group by a.attrelid, a.attnum, a.attname, n.nspname, c.relname, q.seqtypid, q.se
   q.seqcache, q.seqcycle
 order by a.attrelid, a.attnum";
 
-/// Finds sequences that belong to no column; programs draw from them by name. Returns the same columns as
-/// [`SEQUENCES`].
+/// Finds standalone sequences, which no column owns or uses. Returns the same columns as [`SEQUENCES`].
 const FREE: &str = "
 select 0::oid, ''::text, n.nspname::text, c.relname::text, false, false, format_type(q.seqtypid, null), q.seqstart,
   q.seqincrement, q.seqmin, q.seqmax, q.seqcache, q.seqcycle,
@@ -216,10 +215,10 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         if covered && is_table && !partition {
             tables.push(oid);
         }
-        // The rows of a partition come with its root, if a pattern covers the root too. If not, refuse the partition:
-        // otherwise a `*` would silently skip its rows.
-        let is_stray = partition && !covered && means(patterns, schema, name);
-        if is_stray && !refused.iter().any(|known| known.table == table) {
+        // A partition is copied through its root table. If no pattern covers the root, refuse the partition: otherwise
+        // a `*` would silently skip its rows.
+        let lacks_root = partition && !covered && means(patterns, schema, name);
+        if lacks_root && !refused.iter().any(|known| known.table == table) {
             refused.push(Refusal { table, why: PARTITION.into() });
         }
     }
@@ -249,7 +248,7 @@ fn add_children(rows: &[Row], patterns: &[Pattern], oids: &mut Vec<u32>) -> Resu
     }
 }
 
-/// Returns the object ids of the tables that have the names of `shapes`, as far as they exist.
+/// Returns the object ids of the existing tables that have the same names as `shapes`.
 pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>> {
     let rows = query(client, NAMES, &[]).await?;
     let mut oids = Vec::new();
@@ -298,7 +297,7 @@ pub(super) async fn tables(client: &Client, oids: &[u32], need: Need) -> Result<
     Ok(found)
 }
 
-/// Reads the sequences that columns of the tables `oids` draw from, and whether this role may read each.
+/// Reads the sequences that the tables `oids` use, and whether this role may read each.
 pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequence, bool)>> {
     let rows = query(client, SEQUENCES, &[&oids]).await?;
     rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect()
@@ -315,7 +314,7 @@ pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Res
     Ok(all)
 }
 
-/// What is known of a table before its key is chosen.
+/// The parts of a table's definition that are collected before its key is chosen.
 #[derive(Default)]
 struct Parts {
     shape: Shape,
@@ -414,8 +413,8 @@ impl Parts {
         shape.parents = get(row, 11)?;
         shape.heap = get::<Vec<u32>>(row, 12)?.try_into().unwrap_or_default();
         shape.portable = !not_portable;
-        let strays: Vec<String> = get(row, 8)?;
-        let key = match key::choose(&shape, &candidates, &strays, need == Need::Tail) {
+        let mismatched_partitions: Vec<String> = get(row, 8)?;
+        let key = match key::choose(&shape, &candidates, &mismatched_partitions, need == Need::Tail) {
             Ok(key) => key,
             Err(_) if need == Need::Columns => return Ok(Ok(shape)),
             Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why })),

@@ -11,10 +11,10 @@ use super::super::name;
 use super::super::shape::{UserType, UserTypeKind};
 use super::read::{get, letter};
 
-/// Object ids below this one are fixed in the server's source code; others differ between servers.
-const FIRST_NOT_FIXED: u32 = 10_000;
+/// Object ids below this value are the same on every server; higher ones may differ.
+const FIRST_UNSTABLE_OID: u32 = 10_000;
 /// LIMIT: levels of nested types. Each level takes one query. Real types have far fewer levels.
-const ROUNDS: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// Types whose values are object ids: `reg*`.
 const NAMES_BY_OID: [u32; 11] = [24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191];
 
@@ -74,7 +74,7 @@ pub struct Type {
     pub subtype: u32,
     pub fields: Vec<u32>,
     /// How to create the type; `None` if driftless cannot.
-    pub making: Option<UserTypeKind>,
+    pub definition: Option<UserTypeKind>,
 }
 
 /// Types by their oid, including the types that they consist of.
@@ -86,7 +86,7 @@ impl Types {
     pub async fn read(client: &Client, oids: impl IntoIterator<Item = u32>) -> Result<Self> {
         let mut types = BTreeMap::new();
         let mut wanted: Vec<u32> = oids.into_iter().collect();
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_DEPTH {
             wanted.sort_unstable();
             wanted.dedup();
             wanted.retain(|oid| *oid != 0 && !types.contains_key(oid));
@@ -110,7 +110,7 @@ impl Types {
     /// description is `None` if the type was not read.
     pub fn base(&self, oid: u32) -> (u32, Option<&Type>) {
         let mut oid = oid;
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_DEPTH {
             match self.0.get(&oid) {
                 Some(domain) if domain.kind == 'd' => oid = domain.base,
                 found => return (oid, found),
@@ -122,7 +122,7 @@ impl Types {
     /// Whether another server can read the binary form of the type `oid`: it holds no object ids that may differ there.
     pub fn is_portable(&self, oid: u32) -> bool {
         let (oid, Some(one)) = self.base(oid) else { return false };
-        let part = |oid: u32| oid < FIRST_NOT_FIXED && self.is_portable(oid);
+        let part = |oid: u32| oid < FIRST_UNSTABLE_OID && self.is_portable(oid);
         match one.kind {
             'c' => false,
             'r' | 'm' => part(one.subtype),
@@ -154,7 +154,7 @@ impl Types {
         for part in one.fields.iter().chain([&one.base, &one.subtype]) {
             self.needed(*part, made, unsupported);
         }
-        match &one.making {
+        match &one.definition {
             Some(kind) => push(kind.clone(), made),
             None => {
                 let what = match one.kind {
@@ -175,7 +175,7 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
     let kind = letter(row, 3)?;
     let zip = |names: Vec<String>, definitions: Vec<String>| names.into_iter().zip(definitions);
     let standalone: bool = get(row, 21)?;
-    let making = match kind {
+    let definition = match kind {
         'e' => Some(UserTypeKind::Enum(get(row, 15)?)),
         'd' => Some(UserTypeKind::Domain {
             base: get(row, 9)?,
@@ -203,6 +203,6 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
         extension: get(row, 14)?,
         fields: get(row, 20)?,
         array: get(row, 22)?,
-        making,
+        definition,
     })
 }

@@ -1,4 +1,4 @@
-//! Turns an endpoint into an authenticated connection: tries each server and each way of encryption, then logs in.
+//! Opens an authenticated connection to an endpoint: tries each server, with or without TLS, then logs in.
 //!
 //! Sessions of the driver and replication connections share everything up to the login. As in libpq, driftless tries
 //! the next server if one cannot be reached, is starting up or does not match `target_session_attrs`. If a server
@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use crate::backends::postgres::conn::auth::Identity;
+use crate::backends::postgres::conn::auth::Credentials;
 use crate::backends::postgres::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
-use crate::backends::postgres::conn::dial::{self, Failure, Way};
+use crate::backends::postgres::conn::dial::{self, Encryption, Failure};
 use crate::backends::postgres::conn::login::{DriverLogin, Login, Role, WireLogin};
 use crate::backends::postgres::conn::passfile::{self, Wanted};
 use crate::backends::postgres::conn::replication::ReplicationConn;
@@ -56,15 +56,15 @@ impl Endpoint {
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
         let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
-        Ok(Self::made(parse(conn_string)?, options.auth_mode, &options.stream, configured))
+        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.stream, configured))
     }
 
     /// Creates an endpoint from a parsed connection string.
     pub fn from_info(info: ConnInfo, auth: AuthMode, stream: &str) -> Self {
-        Self::made(info, auth, stream, None)
+        Self::build(info, auth, stream, None)
     }
 
-    fn made(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<yaml::Secret>) -> Self {
+    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<yaml::Secret>) -> Self {
         let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
         Self(Arc::new(Inner { info, auth, application_name, configured, spare: Spare::default() }))
     }
@@ -86,10 +86,10 @@ impl Endpoint {
     }
 
     /// Connects with the driver, and applies the settings of `session`. The driver's task runs on the current runtime
-    /// until the client is dropped. An error of certificates, tokens or the login may be temporary, as during a
-    /// rotation, so it is Refused and not Config.
+    /// until the client is dropped. Certificate, token and login errors are Refused, not Config, because a rotation can
+    /// cause them temporarily.
     pub async fn session(&self, session: &Session) -> Result<Client> {
-        let (client, settings) = self.search(&DriverLogin).await.map_err(Error::by_the_other_side)?;
+        let (client, settings) = self.search(&DriverLogin).await.map_err(Error::blame_server)?;
         session.prepare(&client, &settings).await?;
         Ok(client)
     }
@@ -108,14 +108,13 @@ impl Endpoint {
         Ok(conn)
     }
 
-    /// Connects without the driver and without replication mode. Only such a connection shows whether a pooler is
-    /// between driftless and the server.
+    /// Connects without the driver and without replication mode. The check for a connection pooler needs this.
     pub async fn plain(&self) -> Result<ReplicationConn> {
         self.wire(false).await
     }
 
     async fn wire(&self, replication: bool) -> Result<ReplicationConn> {
-        Box::pin(self.search(&WireLogin { replication })).await.map_err(Error::by_the_other_side)
+        Box::pin(self.search(&WireLogin { replication })).await.map_err(Error::blame_server)
     }
 
     async fn search<L: Login>(&self, login: &L) -> Result<L::Conn> {
@@ -125,21 +124,21 @@ impl Endpoint {
         if info.balance {
             order.sort_by_cached_key(|_| uuid::Uuid::new_v4());
         }
-        let wishes: &[TargetSession] = match info.session {
+        let wanted_kinds: &[TargetSession] = match info.session {
             TargetSession::PreferStandby => &[TargetSession::Standby, TargetSession::Any],
             _ => std::slice::from_ref(&info.session),
         };
         let mut failures: Vec<Error> = Vec::new();
-        for wish in wishes {
+        for wanted_kind in wanted_kinds {
             for target in &order {
-                match self.reach(login, target, *wish, tls.as_ref()).await {
+                match self.reach(login, target, *wanted_kind, tls.as_ref()).await {
                     Ok(conn) => return Ok(conn),
                     Err(Failure::Final(error)) => return Err(error),
-                    Err(Failure::Unreachable(error) | Failure::NotThisWay(error)) => failures.push(error),
+                    Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => failures.push(error),
                 }
             }
         }
-        Err(together(failures))
+        Err(combine_errors(failures))
     }
 
     fn tls(&self) -> Result<Option<TlsSetup>> {
@@ -148,13 +147,13 @@ impl Endpoint {
         if info.tls.mode == SslMode::Disable || !tcp { Ok(None) } else { TlsSetup::load(&info.tls).map(Some) }
     }
 
-    /// Connects to one server: tries all its addresses, each within the timeout. Fails if the server is not of the kind
-    /// that `wish` asks for.
+    /// Connects to one server: tries all its addresses, each within the timeout. Fails unless the server matches
+    /// `wanted_kind`.
     async fn reach<L: Login>(
         &self,
         login: &L,
         target: &Target,
-        wish: TargetSession,
+        wanted_kind: TargetSession,
         tls: Option<&TlsSetup>,
     ) -> Result<L::Conn, Failure> {
         let limit = self.0.info.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
@@ -167,30 +166,30 @@ impl Endpoint {
         let found = tokio::time::timeout(limit, dial::addresses(target)).await.map_err(|_| late())??;
         let mut last = None;
         for address in found {
-            for way in dial::ways(self.0.info.tls.mode, &target.host) {
-                let attempt = self.attempt(login, target, address, (*way, tls));
+            for encryption in dial::encryption_modes(self.0.info.tls.mode, &target.host) {
+                let attempt = self.attempt(login, target, address, (*encryption, tls));
                 let failure = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
                     Ok(conn) if self.0.info.session == TargetSession::Any => return Ok(conn),
                     Ok(mut conn) => match login.role(&mut conn).await {
-                        Ok(role) if suits(role, wish) => return Ok(conn),
-                        Ok(role) => Failure::Unreachable(unsuited(target, role)),
+                        Ok(role) if matches_kind(role, wanted_kind) => return Ok(conn),
+                        Ok(role) => Failure::Unreachable(wrong_kind(target, role)),
                         Err(error) => Failure::Unreachable(error),
                     },
                     Err(failure) => failure,
                 };
-                let other_way = matches!(failure, Failure::NotThisWay(_));
+                let try_other_mode = matches!(failure, Failure::EncryptionRefused(_));
                 match failure {
                     Failure::Final(error) => return Err(Failure::Final(error)),
                     failure => last = Some(failure),
                 }
-                if !other_way {
+                if !try_other_mode {
                     break;
                 }
             }
         }
-        // If the server refused every way of encryption, the refusal is final.
+        // If the server refused every encryption mode, the refusal is final.
         Err(match last {
-            Some(Failure::NotThisWay(error)) => Failure::Final(error),
+            Some(Failure::EncryptionRefused(error)) => Failure::Final(error),
             Some(failure) => failure,
             None => {
                 Failure::Unreachable(Error::transient(format!("look up the PostgreSQL server {target}: no address")))
@@ -203,13 +202,13 @@ impl Endpoint {
         login: &L,
         target: &Target,
         address: Option<std::net::SocketAddr>,
-        (way, tls): (Way, Option<&TlsSetup>),
+        (encryption, tls): (Encryption, Option<&TlsSetup>),
     ) -> Result<L::Conn, Failure> {
         let info = &self.0.info;
-        let stream = dial::open(target, address, way, tls, (&info.tcp, info.tls.direct)).await?;
+        let stream = dial::open(target, address, encryption, tls, (&info.tcp, info.tls.direct)).await?;
         let password = self.password(target, &stream).await.map_err(Failure::Final)?;
-        let identity = Identity { info, application_name: &self.0.application_name, password: password.as_ref() };
-        login.login(stream, &identity, target).await
+        let credentials = Credentials { info, application_name: &self.0.application_name, password: password.as_ref() };
+        login.login(stream, &credentials, target).await
     }
 
     async fn password(&self, target: &Target, stream: &Stream) -> Result<Option<Secret>> {
@@ -243,9 +242,9 @@ fn parse(conn_string: &str) -> Result<ConnInfo> {
     ConnInfo::parse(conn_string, &env, &|name| service::section(name, &env))
 }
 
-/// Whether a server in this `role` matches `wish`, a value of `target_session_attrs`.
-fn suits(role: Role, wish: TargetSession) -> bool {
-    match wish {
+/// Whether a server in this `role` matches `wanted_kind`, a value of `target_session_attrs`.
+fn matches_kind(role: Role, wanted_kind: TargetSession) -> bool {
+    match wanted_kind {
         TargetSession::Any => true,
         TargetSession::ReadWrite => !role.read_only && !role.standby,
         TargetSession::ReadOnly => role.read_only || role.standby,
@@ -254,7 +253,7 @@ fn suits(role: Role, wish: TargetSession) -> bool {
     }
 }
 
-fn unsuited(target: &Target, role: Role) -> Error {
+fn wrong_kind(target: &Target, role: Role) -> Error {
     let is = match (role.standby, role.read_only) {
         (true, _) => "a standby",
         (false, true) => "read-only",
@@ -266,11 +265,11 @@ fn unsuited(target: &Target, role: Role) -> Error {
 }
 
 /// Combines the errors of several servers. The result is transient only if all of them are.
-fn together(mut failures: Vec<Error>) -> Error {
+fn combine_errors(mut failures: Vec<Error>) -> Error {
     if failures.len() == 1 {
         return failures.remove(0);
     }
-    let fault = if failures.iter().all(|e| e.fault().passes()) { Fault::Transient } else { Fault::Refused };
+    let fault = if failures.iter().all(|e| e.fault().is_transient()) { Fault::Transient } else { Fault::Refused };
     let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
     Error::new(fault, format!("connect to PostgreSQL: none of the servers can be used: {}", all.join("; ")))
 }

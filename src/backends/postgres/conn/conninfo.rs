@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 /// One server to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The server's name, as the certificate, the passfile and messages have it.
+    /// The server's name, used for the certificate check, the passfile and messages.
     pub host: Host,
     /// The address to connect to; `None` to look up the name.
     pub address: Option<IpAddr>,
@@ -71,9 +71,9 @@ pub enum Roots {
     File(PathBuf),
     /// The operating system's store (`sslrootcert=system`).
     System,
-    /// The certificates in this file, if it exists. If not, `verify-*` uses the operating system's store, as in pgx,
-    /// and weaker modes accept any certificate.
-    Usual(Option<PathBuf>),
+    /// The default file, `~/.postgresql/root.crt`. If it does not exist, `verify-*` uses the operating system's store,
+    /// as in pgx, and weaker modes accept any certificate.
+    DefaultFile(Option<PathBuf>),
 }
 
 /// The TLS settings of a connection.
@@ -82,7 +82,7 @@ pub struct TlsOptions {
     /// How the connection is encrypted and the server verified (`sslmode`).
     pub mode: SslMode,
     /// Whether `sslmode` was set explicitly. Otherwise the mode depends on whether all servers are on this machine.
-    pub chosen: bool,
+    pub is_mode_explicit: bool,
     /// Whether the handshake starts at once, without asking the server first (`sslnegotiation=direct`).
     pub direct: bool,
     /// Which root certificates are trusted.
@@ -167,22 +167,22 @@ impl ConnInfo {
     /// Parses a connection string. `env` looks up an environment variable; `service` reads a section of the service
     /// file.
     pub fn parse(conn_string: &str, env: Lookup<'_>, service: &dyn Fn(&str) -> Result<Pairs>) -> Result<Self> {
-        let mut given = Given::default();
+        let mut parameters = Parameters::default();
         for (key, value) in text::read(conn_string)? {
-            given.put(key, value)?;
+            parameters.put(key, value)?;
         }
-        let named = given.take("service").or_else(|| env("PGSERVICE").filter(|v| !v.is_empty()));
+        let named = parameters.take("service").or_else(|| env("PGSERVICE").filter(|v| !v.is_empty()));
         if let Some(name) = named {
             for (key, value) in service(&name)? {
-                given.put_if_absent(key, value)?;
+                parameters.put_if_absent(key, value)?;
             }
         }
         for (key, variable) in keys::ENVIRONMENT {
             if let Some(value) = env(variable).filter(|v| !v.is_empty()) {
-                given.put_if_absent((*key).to_owned(), value)?;
+                parameters.put_if_absent((*key).to_owned(), value)?;
             }
         }
-        given.understand(env)
+        parameters.into_conn_info(env)
     }
 }
 
@@ -191,9 +191,9 @@ fn wrong(key: &str, why: &str) -> Error {
 }
 
 #[derive(Default)]
-struct Given(BTreeMap<String, String>);
+struct Parameters(BTreeMap<String, String>);
 
-impl Given {
+impl Parameters {
     fn put(&mut self, key: String, value: String) -> Result<()> {
         match keys::rule(&key) {
             Rule::Used => drop(self.0.insert(key, value)),
@@ -259,7 +259,7 @@ impl Given {
         })
     }
 
-    fn understand(mut self, env: Lookup<'_>) -> Result<ConnInfo> {
+    fn into_conn_info(mut self, env: Lookup<'_>) -> Result<ConnInfo> {
         let home = env("HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
         let user = self.take("user").or_else(|| env("USER")).or_else(|| env("LOGNAME")).filter(|u| !u.is_empty());
         let user = user.ok_or_else(|| wrong("user", "is missing, and neither PGUSER nor USER is set"))?;
@@ -323,11 +323,11 @@ impl Given {
         let roots = match self.take("sslrootcert") {
             Some(word) if word == "system" => Roots::System,
             Some(path) => Roots::File(path.into()),
-            None => Roots::Usual(usual("root.crt")),
+            None => Roots::DefaultFile(usual("root.crt")),
         };
         let system = roots == Roots::System;
         let usual_mode = if local && !system { SslMode::Prefer } else { SslMode::VerifyFull };
-        let chosen = self.0.get("sslmode").is_some_and(|mode| !mode.is_empty());
+        let is_mode_explicit = self.0.get("sslmode").is_some_and(|mode| !mode.is_empty());
         let mode = self.choice("sslmode", usual_mode, &modes)?;
         if system && mode != SslMode::VerifyFull {
             return Err(wrong("sslmode", "must be verify-full with sslrootcert=system"));
@@ -345,11 +345,14 @@ impl Given {
         let least = self.choice("ssl_min_protocol_version", 12, &versions)?;
         let most = self.choice("ssl_max_protocol_version", 13, &versions)?;
         if most < 12 || most < least {
-            return Err(wrong("ssl_max_protocol_version", "leaves neither TLS 1.2 nor TLS 1.3"));
+            return Err(wrong(
+                "ssl_max_protocol_version",
+                "must allow TLS 1.2 or TLS 1.3, and not be below the minimum",
+            ));
         }
         Ok(TlsOptions {
             mode,
-            chosen,
+            is_mode_explicit,
             direct,
             roots,
             crl: self.take("sslcrl").map(PathBuf::from),
@@ -480,7 +483,7 @@ mod tests {
     #[test]
     fn only_a_remote_server_is_verified_by_default() {
         use SslMode::{Disable, Prefer, Require, VerifyFull};
-        for (text, mode, chosen) in [
+        for (text, mode, is_mode_explicit) in [
             ("", Prefer, false),
             ("host=/run/pg", Prefer, false),
             ("host=localhost,127.8.0.1,::1", Prefer, false),
@@ -499,19 +502,19 @@ mod tests {
             ("host=localhost sslmode=verify-full", VerifyFull, true),
         ] {
             let tls = parse(text).tls;
-            assert_eq!((tls.mode, tls.chosen), (mode, chosen), "{text}");
+            assert_eq!((tls.mode, tls.is_mode_explicit), (mode, is_mode_explicit), "{text}");
         }
-        let chosen = parse_in("host=db", &[("USER", "me"), ("PGSSLMODE", "require")]).unwrap().tls;
-        assert_eq!((chosen.mode, chosen.chosen), (Require, true));
+        let tls = parse_in("host=db", &[("USER", "me"), ("PGSSLMODE", "require")]).unwrap().tls;
+        assert_eq!((tls.mode, tls.is_mode_explicit), (Require, true));
         let elsewhere = parse_in("", &[("USER", "me"), ("PGHOST", "db")]).unwrap().tls;
-        assert_eq!((elsewhere.mode, elsewhere.chosen), (VerifyFull, false));
+        assert_eq!((elsewhere.mode, elsewhere.is_mode_explicit), (VerifyFull, false));
     }
 
     #[test]
     fn other_defaults_match_libpq() {
         let info = parse("host=h");
         assert_eq!((info.tls.sni, info.channel_binding), (true, ChannelBinding::Prefer));
-        assert_eq!(info.tls.roots, Roots::Usual(Some("/users/me/.postgresql/root.crt".into())));
+        assert_eq!(info.tls.roots, Roots::DefaultFile(Some("/users/me/.postgresql/root.crt".into())));
         assert_eq!(info.passfile.as_deref(), Some(std::path::Path::new("/users/me/.pgpass")));
         assert_eq!(parse("host=h sslrootcert=system").tls.mode, SslMode::VerifyFull);
         for text in [

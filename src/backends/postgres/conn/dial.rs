@@ -1,9 +1,9 @@
 //! Opens a stream to one address of a server, encrypted as `sslmode` says.
 //!
-//! It follows libpq, "SSL Session Encryption" and "Direct TLS". Each `sslmode` allows one or two ways to connect, with
-//! or without TLS. If there are two, the server's answer to the first decides whether driftless tries the second.
-//! Invariants: after the server has agreed to TLS, no unencrypted byte is accepted. `require` and stronger modes have
-//! no unencrypted way.
+//! It follows libpq, "SSL Session Encryption" and "Direct TLS". Each `sslmode` allows one or two attempts, with or
+//! without TLS. The server's answer to the first attempt decides whether driftless makes the second. Invariants: after
+//! the server has agreed to TLS, no unencrypted byte is accepted. `require` and stronger modes never connect without
+//! TLS.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::backends::postgres::conn::stream::Stream;
 use crate::backends::postgres::conn::tls::TlsSetup;
 use crate::error::{Error, Fault, Result};
 
-/// How one attempt to connect treats encryption.
+/// Whether a connection attempt uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Encryption {
     /// Do not ask for TLS.
     Clear,
     /// TLS if the server offers it, otherwise no encryption.
@@ -35,20 +35,20 @@ pub enum Way {
 pub enum Failure {
     /// The server does not answer, or is not ready: try the next server.
     Unreachable(Error),
-    /// The server refuses this way of encryption: try the other one on the same server.
-    NotThisWay(Error),
+    /// The server refuses this encryption mode: try the other mode on the same server.
+    EncryptionRefused(Error),
     /// The server answered and refused: try nothing else.
     Final(Error),
 }
 
-/// Returns the ways of encryption to try for an `sslmode`, in order.
-pub fn ways(mode: SslMode, host: &Host) -> &'static [Way] {
+/// Returns the encryption modes to try for an `sslmode`, in order.
+pub fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
     match (host, mode) {
         // libpq never encrypts a Unix-domain socket.
-        (Host::Unix(_), _) | (_, SslMode::Disable) => &[Way::Clear],
-        (_, SslMode::Allow) => &[Way::Clear, Way::Tls],
-        (_, SslMode::Prefer) => &[Way::TlsIfOffered, Way::Clear],
-        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[Way::Tls],
+        (Host::Unix(_), _) | (_, SslMode::Disable) => &[Encryption::Clear],
+        (_, SslMode::Allow) => &[Encryption::Clear, Encryption::Tls],
+        (_, SslMode::Prefer) => &[Encryption::TlsIfOffered, Encryption::Clear],
+        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[Encryption::Tls],
     }
 }
 
@@ -68,7 +68,7 @@ pub async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failu
 pub async fn open(
     target: &Target,
     address: Option<SocketAddr>,
-    way: Way,
+    encryption: Encryption,
     tls: Option<&TlsSetup>,
     (tcp, direct): (&TcpOptions, bool),
 ) -> Result<Stream, Failure> {
@@ -77,18 +77,20 @@ pub async fn open(
     };
     let Some(address) = address else {
         let Host::Unix(dir) = &target.host else {
-            return Err(Failure::Final(Error::bug(format!("reach {target}: it has no address and is no socket"))));
+            return Err(Failure::Final(Error::bug(format!(
+                "reach {target}: it has neither an address nor a socket path"
+            ))));
         };
         let path = dir.join(format!(".s.PGSQL.{}", target.port));
         return UnixStream::connect(path).await.map(Stream::Unix).map_err(unreachable);
     };
     let mut stream = TcpStream::connect(address).await.map_err(unreachable)?;
     configure(&stream, tcp).map_err(unreachable)?;
-    let (Some(tls), false) = (tls, way == Way::Clear) else { return Ok(Stream::Tcp(stream)) };
+    let (Some(tls), false) = (tls, encryption == Encryption::Clear) else { return Ok(Stream::Tcp(stream)) };
     if !direct && !ask_for_tls(&mut stream, target).await? {
-        return match way {
-            Way::TlsIfOffered | Way::Clear => Ok(Stream::Tcp(stream)),
-            Way::Tls => {
+        return match encryption {
+            Encryption::TlsIfOffered | Encryption::Clear => Ok(Stream::Tcp(stream)),
+            Encryption::Tls => {
                 Err(Failure::Final(Error::config(format!("connect to PostgreSQL at {target}: {}", tls.missing()))))
             }
         };
@@ -97,8 +99,8 @@ pub async fn open(
         Host::Tcp(name) => name.as_str(),
         Host::Unix(_) => "localhost",
     };
-    let tls = tls.handshake(stream, name).await.map_err(|error| match (way, error.fault()) {
-        (Way::TlsIfOffered, _) => Failure::NotThisWay(error),
+    let tls = tls.handshake(stream, name).await.map_err(|error| match (encryption, error.fault()) {
+        (Encryption::TlsIfOffered, _) => Failure::EncryptionRefused(error),
         (_, Fault::Transient) if direct => Failure::Unreachable(Error::transient(format!(
             "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
         ))),

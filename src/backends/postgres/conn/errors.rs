@@ -72,8 +72,8 @@ impl ServerError {
         if self.lacks_partition() { Fault::Refused } else { fault_of(&self.code) }
     }
 
-    /// Whether the error says that a partitioned table has no partition for a row. Such an error names a table and no
-    /// constraint. With the same SQLSTATE, a check constraint's error names the constraint, and a trigger's no table.
+    /// Whether the error says that a partitioned table has no partition for a row. Such an error names a table but no
+    /// constraint. Check constraints use the same SQLSTATE but name a constraint; triggers name no table.
     fn lacks_partition(&self) -> bool {
         let names = |what: &str| self.about.iter().any(|(about, _)| *about == what);
         self.code == SqlState::CHECK_VIOLATION.code() && names("table") && !names("constraint")
@@ -104,7 +104,7 @@ impl ServerError {
         for (what, name) in &self.about {
             sentence.push_str(&format!(", {what} {name:?}"));
         }
-        // Only the author of a function or trigger knows the remedy for its errors.
+        // Give no advice for an error that a function or trigger raised: only its author knows the fix.
         if let Some(advice) = advice(code).filter(|_| !self.message.is_empty() || code.starts_with("22")) {
             sentence.push_str(": ");
             sentence.push_str(advice);
@@ -116,7 +116,7 @@ impl ServerError {
 /// Returns the fault of the SQLSTATE `code`, which says how to react.
 pub fn fault_of(code: &str) -> Fault {
     match code {
-        // An invalid statement of driftless, and use of a transaction that has already failed.
+        // driftless sent invalid SQL, or used a transaction that had already failed.
         "42601" | "25P02" => Fault::Bug,
         "XX001" | "XX002" => Fault::Corrupt,
         // A slot in use, and a lock timeout.
@@ -148,7 +148,7 @@ fn advice(code: &str) -> Option<&'static str> {
         "28P01" => "check the user and the password in the connection string",
         "28000" => "check the user in the connection string, the client certificate, and pg_hba.conf at the server",
         "3D000" => "check the database in the connection string, or create it",
-        "42501" => "grant the role what it lacks; `driftless check` says how",
+        "42501" => "grant the missing privilege; `driftless check` says how",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
         "53100" => "free space on the server's disk",
         "08P01" => "connect to the server itself and not through a connection pooler",
@@ -162,7 +162,7 @@ pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display)
     if let Some(db) = error.as_db_error() {
         return ServerError::from_driver(db).during(attempt);
     }
-    // The driver distinguishes its errors only by these texts. The cause is shown only if it comes from the socket.
+    // The driver's error kinds can be told apart only by their text. Show the cause only for socket errors.
     match error.to_string().as_str() {
         "error communicating with the server"
         | "error connecting to server"

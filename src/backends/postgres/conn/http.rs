@@ -1,4 +1,4 @@
-//! Sends one HTTP request and returns the answer. driftless needs no more to get an access token from a cloud.
+//! A minimal HTTP client for fetching access tokens from a cloud provider.
 //!
 //! It speaks HTTP/1.1 with one request per connection. It follows no redirects and uses no proxy. For `https`, the
 //! operating system's root certificates verify the server. `http` is for link-local metadata servers, which offer
@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 
 use crate::error::{Error, Result};
 
-/// LIMIT: a token has a few KiB; a longer answer is not a token.
+/// LIMIT: bytes in a response. A token has only a few KiB.
 const ANSWER_MAX: usize = 256 << 10;
 
 /// An HTTP request. It is never shown or logged.
@@ -92,7 +92,7 @@ pub async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     };
     let stream = TcpStream::connect((request.host.as_str(), request.port)).await.map_err(unreachable)?;
     if !request.secure {
-        return over(stream, request, attempt).await;
+        return send_over(stream, request, attempt).await;
     }
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
@@ -102,14 +102,14 @@ pub async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     let name = ServerName::try_from(request.host.clone())
         .map_err(|_| Error::config(format!("{attempt}: {} is not a host name", request.host)))?;
     let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(unreachable)?;
-    over(stream, request, attempt).await
+    send_over(stream, request, attempt).await
 }
 
-async fn over<S>(stream: S, request: &Request, attempt: &str) -> Result<(u16, Bytes)>
+async fn send_over<S>(stream: S, request: &Request, attempt: &str) -> Result<(u16, Bytes)>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let broken = |_: hyper::Error| Error::transient(format!("{attempt}: the HTTP exchange broke off"));
+    let broken = |_: hyper::Error| Error::transient(format!("{attempt}: the HTTP exchange was interrupted"));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     let method = if request.body.is_some() { "POST" } else { "GET" };
     let mut wire = hyper::Request::builder().method(method).uri(&request.path).header("Host", &request.host);

@@ -10,7 +10,7 @@ pub enum Rule {
     Setting,
     /// The key tunes a feature that driftless does not have.
     Ignored,
-    /// driftless accepts only these values. Others ask for a feature that it does not have.
+    /// driftless accepts only these values; other values need features that it lacks.
     Must(&'static [&'static str]),
     /// driftless does not support the key. The text says what to do instead.
     Refused(&'static str),

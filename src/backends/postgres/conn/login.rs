@@ -1,4 +1,4 @@
-//! Logs in to a server in one of two ways: through the driver, or with messages that driftless reads itself.
+//! Logs in to a server, either through the driver or by speaking the wire protocol directly.
 //!
 //! Both ways get an open stream, encrypted or not. driftless tells the driver that the stream is already encrypted, so
 //! that the driver takes the channel binding from it.
@@ -10,7 +10,7 @@ use tokio_postgres::config::{self, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use crate::backends::postgres::conn::auth::{self, Identity};
+use crate::backends::postgres::conn::auth::{self, Credentials};
 use crate::backends::postgres::conn::conninfo::Target;
 use crate::backends::postgres::conn::dial::Failure;
 use crate::backends::postgres::conn::errors;
@@ -19,7 +19,7 @@ use crate::backends::postgres::conn::session::Session;
 use crate::backends::postgres::conn::stream::Stream;
 use crate::error::{Error, Fault, Result};
 
-/// The current state of a server.
+/// Whether a server accepts writes, for matching `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
     /// Whether transactions are read-only by default.
@@ -34,14 +34,14 @@ const ROLE: &str =
 
 /// Turns an open stream into an authenticated connection.
 pub trait Login: Sync {
-    /// What a login returns.
+    /// The type of the authenticated connection.
     type Conn: Send;
 
     /// Sends the start-up message and continues until the server is ready.
     fn login(
         &self,
         stream: Stream,
-        identity: &Identity<'_>,
+        credentials: &Credentials<'_>,
         target: &Target,
     ) -> impl Future<Output = Result<Self::Conn, Failure>> + Send;
 
@@ -49,10 +49,10 @@ pub trait Login: Sync {
     fn role(&self, conn: &mut Self::Conn) -> impl Future<Output = Result<Role>> + Send;
 }
 
-/// Decides what to try after a refused login: another way of encryption, another server, or nothing.
+/// Decides what to try after a refused login: another encryption mode, another server, or nothing.
 fn refused(error: Error) -> Failure {
     match error.code() {
-        Some("28000") => Failure::NotThisWay(error),
+        Some("28000") => Failure::EncryptionRefused(error),
         _ if error.fault() == Fault::Transient => Failure::Unreachable(error),
         _ => Failure::Final(error),
     }
@@ -68,14 +68,19 @@ pub struct DriverLogin;
 impl Login for DriverLogin {
     type Conn = (Client, String);
 
-    async fn login(&self, stream: Stream, identity: &Identity<'_>, target: &Target) -> Result<Self::Conn, Failure> {
+    async fn login(
+        &self,
+        stream: Stream,
+        credentials: &Credentials<'_>,
+        target: &Target,
+    ) -> Result<Self::Conn, Failure> {
         let mut config = tokio_postgres::Config::new();
-        let info = identity.info;
-        config.user(&info.user).dbname(&info.dbname).application_name(identity.application_name);
+        let info = credentials.info;
+        config.user(&info.user).dbname(&info.dbname).application_name(credentials.application_name);
         if let Some(options) = &info.options {
             config.options(options);
         }
-        if let Some(password) = identity.password {
+        if let Some(password) = credentials.password {
             config.password(password.reveal());
         }
         config.channel_binding(info.channel_binding);
@@ -108,7 +113,7 @@ impl Login for DriverLogin {
     }
 }
 
-/// Logs in with messages that driftless reads itself.
+/// Logs in without the driver, by speaking the wire protocol directly.
 pub struct WireLogin {
     /// Whether the connection must accept replication commands.
     pub replication: bool,
@@ -117,21 +122,26 @@ pub struct WireLogin {
 impl Login for WireLogin {
     type Conn = ReplicationConn;
 
-    async fn login(&self, stream: Stream, identity: &Identity<'_>, target: &Target) -> Result<Self::Conn, Failure> {
+    async fn login(
+        &self,
+        stream: Stream,
+        credentials: &Credentials<'_>,
+        target: &Target,
+    ) -> Result<Self::Conn, Failure> {
         let mut conn = ReplicationConn::new(stream);
         let mut parameters = vec![
-            ("user", identity.info.user.as_str()),
-            ("database", identity.info.dbname.as_str()),
+            ("user", credentials.info.user.as_str()),
+            ("database", credentials.info.dbname.as_str()),
             ("client_encoding", "UTF8"),
-            ("application_name", identity.application_name),
+            ("application_name", credentials.application_name),
         ];
-        if let Some(options) = &identity.info.options {
+        if let Some(options) = &credentials.info.options {
             parameters.push(("options", options));
         }
         if self.replication {
             parameters.push(("replication", "database"));
         }
-        let started = auth::start(&mut conn, &parameters, identity).await;
+        let started = auth::start(&mut conn, &parameters, credentials).await;
         started.map_err(|error| refused(error.during(format!("connect to PostgreSQL at {target}"))))?;
         Ok(conn)
     }

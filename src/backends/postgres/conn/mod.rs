@@ -1,8 +1,8 @@
 //! Connects to PostgreSQL: from a connection string to an authenticated stream, with errors that say what went wrong.
 //!
-//! [`Endpoint`] is the only way in. It makes two kinds of connection, which share everything up to the login: sessions
-//! of the driver ([`Endpoint::session`]), and replication connections whose bytes driftless reads itself
-//! ([`Endpoint::replication`]). [`errors`] translates the errors of the driver and the server.
+//! [`Endpoint`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
+//! sessions ([`Endpoint::session`]), and replication connections that bypass the driver ([`Endpoint::replication`]).
+//! [`errors`] translates the errors of the driver and the server.
 
 mod auth;
 mod binding;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use crate::backends::postgres::conn::secret::Secret;
 
-/// LIMIT: a password file has a page or two; a larger file is not a password file.
+/// LIMIT: bytes in a password file. Real files have a few KiB.
 const SIZE_MAX: u64 = 1 << 20;
 
 /// The connection that needs a password. A line of the file must match all these values.

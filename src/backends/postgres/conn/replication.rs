@@ -1,4 +1,4 @@
-//! Runs commands on an authenticated connection whose messages driftless reads itself, usually in replication mode.
+//! Runs commands on an authenticated connection that bypasses the driver, usually in replication mode.
 //!
 //! It speaks PostgreSQL's frontend/backend protocol 3.0, "Simple Query" and "Streaming Replication Protocol". Commands
 //! return rows of text (IDENTIFY_SYSTEM, CREATE_REPLICATION_SLOT, plain SQL). To start replication, the `receiver` in
@@ -58,7 +58,7 @@ impl From<Error> for QueryError {
     }
 }
 
-/// A connection whose messages driftless reads itself.
+/// A connection on which driftless speaks the wire protocol directly, without the driver.
 pub struct ReplicationConn {
     /// The stream. [`ReplicationConn::send`] flushes every write.
     pub stream: Stream,
@@ -97,11 +97,11 @@ impl ReplicationConn {
     /// Cancel-safe.
     pub async fn receive(&mut self) -> Result<Message> {
         loop {
-            let header = Header::parse(&self.buf).map_err(|_| garbled())?;
+            let header = Header::parse(&self.buf).map_err(|_| protocol_violation())?;
             if header.is_some_and(|h| h.len() > MESSAGE_MAX) {
-                return Err(garbled());
+                return Err(protocol_violation());
             }
-            match Message::parse(&mut self.buf).map_err(|_| garbled())? {
+            match Message::parse(&mut self.buf).map_err(|_| protocol_violation())? {
                 Some(Message::ParameterStatus(body)) => {
                     if let (Ok(name), Ok(value)) = (body.name(), body.value()) {
                         if name == "server_version" {
@@ -142,7 +142,7 @@ impl ReplicationConn {
                     refused.get_or_insert(error);
                 }
                 Message::ReadyForQuery(_) => return refused.map_or(Ok(rows), |error| Err(QueryError::Server(error))),
-                _ => return Err(garbled().into()),
+                _ => return Err(protocol_violation().into()),
             }
         }
     }
@@ -151,11 +151,11 @@ impl ReplicationConn {
 fn text_row(body: &DataRowBody) -> Result<TextRow> {
     let mut ranges = body.ranges();
     let mut row = TextRow::new();
-    while let Some(range) = ranges.next().map_err(|_| garbled())? {
+    while let Some(range) = ranges.next().map_err(|_| protocol_violation())? {
         row.push(match range {
             Some(range) => {
-                let bytes = body.buffer().get(range).ok_or_else(garbled)?;
-                Some(String::from_utf8(bytes.to_vec()).map_err(|_| garbled())?)
+                let bytes = body.buffer().get(range).ok_or_else(protocol_violation)?;
+                Some(String::from_utf8(bytes.to_vec()).map_err(|_| protocol_violation())?)
             }
             None => None,
         });
@@ -163,7 +163,7 @@ fn text_row(body: &DataRowBody) -> Result<TextRow> {
     Ok(row)
 }
 
-pub(super) fn garbled() -> Error {
+pub(super) fn protocol_violation() -> Error {
     Error::transient("read from PostgreSQL: the server's answer violates the protocol")
 }
 

@@ -17,7 +17,7 @@ pub fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs
     let files = own.into_iter().chain([PathBuf::from(system).join("pg_service.conf")]);
     let found = files.filter_map(|path| std::fs::read_to_string(path).ok()).find_map(|text| find(&text, name));
     found.ok_or_else(|| {
-        Error::config(format!("read the PostgreSQL connection string: the service {name:?} is in no pg_service.conf"))
+        Error::config(format!("read the PostgreSQL connection string: no pg_service.conf defines the service {name:?}"))
     })
 }
 

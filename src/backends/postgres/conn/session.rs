@@ -27,8 +27,7 @@ pub struct Session {
 
 impl Session {
     /// Settings for catalog queries and small changes of the catalog.
-    // LIMIT: if a catalog query takes longer than this, another session blocks it. An error that says so is better than
-    // a wait.
+    // LIMIT: a catalog query that takes longer is blocked by another session. Report that instead of waiting.
     pub const ADMIN: Self = Self {
         statement: Some(Duration::from_secs(60)),
         lock: Some(Duration::from_secs(10)),
@@ -42,8 +41,8 @@ impl Session {
         Self { statement: None, lock: Some(Duration::from_secs(60)), idle_in_transaction: None, read_only: true };
 
     /// Settings for writing changes.
-    // LIMIT: a process that is suspended in a transaction holds its row locks until the idle timeout, unless another
-    // process takes over its lane and ends the session. The writer raises that timeout to five minutes.
+    // LIMIT: a process that is suspended in a transaction holds its row locks until the idle timeout. A process that
+    // takes over the lane ends the session sooner. The writer raises the timeout to five minutes.
     pub const WRITE: Self = Self {
         statement: None,
         lock: Some(Duration::from_secs(60)),

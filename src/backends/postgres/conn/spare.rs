@@ -1,7 +1,7 @@
 //! Reuses a session for short queries that follow each other.
 //!
-//! The start of a pipeline asks dozens of questions. A new session for each would cost a login, several round trips
-//! and a new server process. An idle session is closed soon, so a failover or a changed password shows as before.
+//! A starting pipeline runs dozens of queries. A new session for each would cost a login, several round trips and a
+//! server process. Sessions are reused only briefly, so driftless still notices a failover or a changed password.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -14,10 +14,10 @@ use crate::error::Result;
 /// LIMIT: how long after its login a session may be reused.
 const LIFE: Duration = Duration::from_secs(2);
 
-/// Holds a session while it is idle. Only a timer owns the slot, so the session ends with the timer.
+/// Holds a session while it is idle. A timer task has the only strong reference, so the session closes on expiry.
 type Slot<T> = Mutex<Option<T>>;
 
-/// The session that was opened last, until its [`LIFE`] ends.
+/// Caches the most recently opened session for [`LIFE`].
 pub struct Spare<T>(Mutex<Weak<Slot<T>>>);
 
 /// A session in use. It is closed when dropped, because it may still be in a query or a transaction.
@@ -33,8 +33,12 @@ impl<T> Default for Spare<T> {
 }
 
 impl<T: Send + 'static> Spare<T> {
-    /// Returns the idle session, or else the one that `open` makes. `client` returns a session's connection.
-    pub async fn borrow(&self, open: impl Future<Output = Result<T>>, client: fn(&T) -> &Client) -> Result<Borrowed<T>> {
+    /// Returns the cached session if it is idle, or else awaits `open`. `client` returns a session's connection.
+    pub async fn borrow(
+        &self,
+        open: impl Future<Output = Result<T>>,
+        client: fn(&T) -> &Client,
+    ) -> Result<Borrowed<T>> {
         let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let idle = slot.upgrade().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
         if let Some(session) = idle.filter(|session| !client(session).is_closed()) {

@@ -47,7 +47,7 @@ pub fn url_without_passwords(text: &str) -> Option<String> {
     keys.retain(|key, _| !key.ends_with("password"));
     let user = keys.remove("user").map(|user| encode(&user) + "@").unwrap_or_default();
     let database = encode(&keys.remove("dbname").unwrap_or_default());
-    // Sockets, IPv6 addresses and lists of servers stay parameters.
+    // Sockets, IPv6 addresses and lists of servers go into the URL's query string.
     let mut server = String::new();
     if keys.get("host").is_some_and(|host| !host.contains(['/', ':', ','])) {
         let parts: Vec<String> = ["host", "port"].iter().filter_map(|key| Some(encode(&keys.remove(*key)?))).collect();
@@ -111,9 +111,9 @@ fn read_url(rest: &str) -> Result<Pairs> {
     Ok(pairs)
 }
 
-/// Whether an unescaped `/` or `?` in a user name or a password ended the authority too early. Then the `@` before the
-/// host is in `tail`. That `@` can also belong to a database name or a parameter. So either the authority must also
-/// have an invalid port, or the text after the `@` must look like a host.
+/// Whether an unescaped `/` or `?` in a user name or password ended the authority too early. The `@` before the host is
+/// then in `tail`. But a database name or parameter may contain `@` too. So this also requires an invalid port in
+/// `authority`, or something like a host after the `@`.
 fn is_cut_within_password(authority: &str, tail: &str) -> bool {
     let Some((before, after)) = tail.split_once('@').filter(|_| !authority.contains('@')) else { return false };
     let is_port = |one: &str| {

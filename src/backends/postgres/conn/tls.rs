@@ -28,7 +28,7 @@ const ALPN: &[u8] = b"postgresql";
 /// certificates.
 pub struct TlsSetup {
     config: Arc<ClientConfig>,
-    chosen: bool,
+    is_mode_explicit: bool,
 }
 
 impl TlsSetup {
@@ -54,12 +54,12 @@ impl TlsSetup {
         };
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.enable_sni = options.sni;
-        Ok(Self { config: Arc::new(config), chosen: options.chosen })
+        Ok(Self { config: Arc::new(config), is_mode_explicit: options.is_mode_explicit })
     }
 
     /// Returns the error text for a server without TLS.
     pub fn missing(&self) -> &'static str {
-        if self.chosen {
+        if self.is_mode_explicit {
             "the server has no TLS (ssl = off), but sslmode requires it"
         } else {
             "the server has no TLS (ssl = off), and driftless verifies every server on another machine: turn TLS on \
@@ -70,10 +70,10 @@ impl TlsSetup {
     /// Does the TLS handshake with the server `host` over `stream`.
     pub async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            Error::config(format!("connect to PostgreSQL at {host}: this is not a name that a certificate can have"))
+            Error::config(format!("connect to PostgreSQL at {host}: this is not a valid TLS server name"))
         })?;
         let connected = TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await;
-        let stream = connected.map_err(|error| refused(host, error, self.chosen))?;
+        let stream = connected.map_err(|error| refused(host, error, self.is_mode_explicit))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let end_point = certificate.and_then(|certificate| binding::tls_server_end_point(certificate));
         Ok(Tls { stream, end_point })
@@ -85,10 +85,10 @@ impl TlsSetup {
     }
 }
 
-fn refused(host: &str, error: std::io::Error, chosen: bool) -> Error {
+fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
     let attempt = format!("connect to PostgreSQL at {host} with TLS");
     let Some(tls) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
-        return Error::transient(format!("{attempt}: the handshake broke off: {error}"));
+        return Error::transient(format!("{attempt}: the handshake was interrupted: {error}"));
     };
     let why = match tls {
         rustls::Error::InvalidCertificate(why) => why,
@@ -100,7 +100,7 @@ fn refused(host: &str, error: std::io::Error, chosen: bool) -> Error {
         _ => return Error::config(format!("{attempt}: the handshake failed: {tls}")),
     };
     let advice = match why {
-        rustls::CertificateError::UnknownIssuer if chosen => "set sslrootcert to its root certificate",
+        rustls::CertificateError::UnknownIssuer if is_mode_explicit => "set sslrootcert to its root certificate",
         rustls::CertificateError::UnknownIssuer => {
             "set sslrootcert to its root certificate; without sslmode= driftless verifies servers on other machines"
         }
@@ -120,17 +120,17 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
     let check = if options.mode == SslMode::VerifyFull { Check::ChainAndName } else { Check::Chain };
     let path = match &options.roots {
         Roots::File(path) => path,
-        Roots::Usual(Some(path)) if path.exists() => path,
-        Roots::Usual(_) if !verifying && options.crl.is_some() => {
+        Roots::DefaultFile(Some(path)) if path.exists() => path,
+        Roots::DefaultFile(_) if !verifying && options.crl.is_some() => {
             return Err(Error::config("set up TLS for PostgreSQL: sslcrl has no effect without sslrootcert"));
         }
-        Roots::Usual(_) if !verifying => return Ok(Verifier::unchecked(provider)),
-        Roots::Usual(_) | Roots::System if options.crl.is_some() => {
+        Roots::DefaultFile(_) if !verifying => return Ok(Verifier::unchecked(provider)),
+        Roots::DefaultFile(_) | Roots::System if options.crl.is_some() => {
             return Err(Error::config(
                 "set up TLS for PostgreSQL: sslcrl needs a file of root certificates; set sslrootcert to it",
             ));
         }
-        Roots::Usual(_) | Roots::System => return Verifier::with_system_roots(check, "sslrootcert", provider),
+        Roots::DefaultFile(_) | Roots::System => return Verifier::with_system_roots(check, "sslrootcert", provider),
     };
     let revoked = match &options.crl {
         Some(crl) => CertificateRevocationListDer::pem_file_iter(crl)

@@ -1,9 +1,9 @@
 //! Fetches access tokens from a cloud. A token replaces the password.
 //!
-//! For Azure (Entra ID), the first of these that is configured counts, as in Microsoft's own libraries: an
-//! application's secret, a federated token file, an App Service identity endpoint, the instance metadata service. For
-//! Google, the metadata server of the machine gives the token. A pure function builds the request; `http` sends it.
-//! Invariants: a token is fetched for each new connection and never stored. No message contains a request or an answer.
+//! For Azure (Entra ID), driftless uses the first configured credential, as Microsoft's libraries do: an application
+//! secret, a federated token file, an App Service identity endpoint, the instance metadata service. For Google, it asks
+//! the machine's metadata server. A pure function builds the request; `http` sends it. Invariants: a token is fetched
+//! for each new connection and never stored. No message contains a request or a response.
 
 use std::fmt::Write as _;
 
@@ -45,25 +45,25 @@ pub async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
 }
 
 fn google(env: Env<'_>) -> Result<http::Request> {
-    if set(env, "GOOGLE_APPLICATION_CREDENTIALS").is_some() {
+    if non_empty_var(env, "GOOGLE_APPLICATION_CREDENTIALS").is_some() {
         return Err(Error::config(
             "fetch an access token of Google Cloud: key files (GOOGLE_APPLICATION_CREDENTIALS) are not read; run with a \
              service account of the machine or the pod, or connect through the Cloud SQL Auth Proxy with \
              --auto-iam-authn and leave auth_mode empty",
         ));
     }
-    let host = set(env, "GCE_METADATA_HOST").unwrap_or_else(|| "metadata.google.internal".into());
+    let host = non_empty_var(env, "GCE_METADATA_HOST").unwrap_or_else(|| "metadata.google.internal".into());
     let scope = escaped(GOOGLE_SCOPE);
     let path = format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
     Ok(http::Request::get(&format!("http://{host}"), &path)?.with_header("Metadata-Flavor", "Google"))
 }
 
 fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Request> {
-    let client = set(env, "AZURE_CLIENT_ID");
-    if let (Some(tenant), Some(client)) = (set(env, "AZURE_TENANT_ID"), &client) {
-        let proof = if let Some(secret) = set(env, "AZURE_CLIENT_SECRET") {
+    let client = non_empty_var(env, "AZURE_CLIENT_ID");
+    if let (Some(tenant), Some(client)) = (non_empty_var(env, "AZURE_TENANT_ID"), &client) {
+        let proof = if let Some(secret) = non_empty_var(env, "AZURE_CLIENT_SECRET") {
             Some(format!("client_secret={}", escaped(&secret)))
-        } else if let Some(file) = set(env, "AZURE_FEDERATED_TOKEN_FILE") {
+        } else if let Some(file) = non_empty_var(env, "AZURE_FEDERATED_TOKEN_FILE") {
             let token = read(&file).ok_or_else(|| {
                 Error::config(format!(
                     "fetch an access token of Azure: AZURE_FEDERATED_TOKEN_FILE {file} cannot be read"
@@ -75,8 +75,8 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Re
             None
         };
         if let Some(proof) = proof {
-            let authority =
-                set(env, "AZURE_AUTHORITY_HOST").unwrap_or_else(|| "https://login.microsoftonline.com".into());
+            let authority = non_empty_var(env, "AZURE_AUTHORITY_HOST")
+                .unwrap_or_else(|| "https://login.microsoftonline.com".into());
             let scope = escaped(&format!("{AZURE_RESOURCE}/.default"));
             let body = format!("grant_type=client_credentials&client_id={}&scope={scope}&{proof}", escaped(client));
             let path = format!("/{}/oauth2/v2.0/token", escaped(&tenant));
@@ -85,16 +85,18 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Re
     }
     let identity = client.map_or_else(String::new, |client| format!("&client_id={}", escaped(&client)));
     let resource = escaped(AZURE_RESOURCE);
-    if let (Some(url), Some(header)) = (set(env, "IDENTITY_ENDPOINT"), set(env, "IDENTITY_HEADER")) {
+    if let (Some(url), Some(header)) = (non_empty_var(env, "IDENTITY_ENDPOINT"), non_empty_var(env, "IDENTITY_HEADER"))
+    {
         let path = format!("?api-version=2019-08-01&resource={resource}{identity}");
         return Ok(http::Request::get(&url, &path)?.with_header("X-IDENTITY-HEADER", &header));
     }
-    let host = set(env, "AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
+    let host =
+        non_empty_var(env, "AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
     let path = format!("/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}");
     Ok(http::Request::get(host.trim_end_matches('/'), &path)?.with_header("Metadata", "true"))
 }
 
-fn set(env: Env<'_>, name: &str) -> Option<String> {
+fn non_empty_var(env: Env<'_>, name: &str) -> Option<String> {
     env(name).filter(|value| !value.is_empty())
 }
 

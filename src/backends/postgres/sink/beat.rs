@@ -18,10 +18,10 @@ use crate::backends::postgres::writer::destination::Destination;
 use crate::error::Result;
 use crate::model::StreamId;
 
-/// LIMIT: timeout for sending a heartbeat. One that arrives later is of no use.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// LIMIT: timeout for sending a heartbeat. A later heartbeat would be useless.
+const TIMEOUT: Duration = Duration::from_secs(2);
 const SESSION: Session =
-    Session { statement: Some(PATIENCE), lock: Some(PATIENCE), idle_in_transaction: Some(PATIENCE), read_only: false };
+    Session { statement: Some(TIMEOUT), lock: Some(TIMEOUT), idle_in_transaction: Some(TIMEOUT), read_only: false };
 
 /// Makes heartbeats wait for neither the disk nor a synchronous standby, because a lost heartbeat does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";

@@ -13,9 +13,9 @@ use tokio_postgres::error::SqlState;
 
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::shape::{Column, Shape};
+use crate::backends::postgres::sink::dry_run::dry_run;
 use crate::backends::postgres::sink::indexes;
 use crate::backends::postgres::sink::names;
-use crate::backends::postgres::sink::rehearse::rehearse;
 use crate::backends::postgres::writer::destination::Destination;
 use crate::backends::postgres::writer::locks;
 use crate::backends::postgres::writer::session::{Session, get};
@@ -36,7 +36,7 @@ pub async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Ve
         return Ok(lost);
     }
     let session = Session::open(destination).await?;
-    for table in tables.iter().filter(|table| !table.goes_along()) {
+    for table in tables.iter().filter(|table| !table.is_pseudo()) {
         let shape = Shape::of(table)?;
         let (target, before) =
             (Target::find(&session, &shape.schema, &shape.name).await?, destination.fitted(&shape.full_name()));
@@ -56,41 +56,42 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
     }
     let session = Session::open(destination).await?;
     if destination.has_siblings {
-        // Only one sibling creates the tables. The lock ends with the session.
+        // Each partition of a topic is a stream of its own, a *sibling*. Only one of them creates the tables. The lock
+        // ends with the session.
         let locked =
             session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
         locked.await.map_err(|error| translate(&error, "wait for the other partitions to create the tables"))?;
     }
-    // The first copy of one sibling may end long before that of another, so their tables get all keys at once.
+    // Siblings end their first copies at different times. So create keys and indexes now, not after the load.
     let load = load && !destination.has_siblings;
     let mut survey = Survey::default();
-    for table in tables.iter().filter(|table| !table.goes_along()) {
-        survey.look(&session, destination, &Shape::of(table)?, load, Act::Widen).await?;
+    for table in tables.iter().filter(|table| !table.is_pseudo()) {
+        survey.look(&session, destination, &Shape::of(table)?, load, Mode::AddColumns).await?;
     }
     // A load builds keys and indexes at its end, so find out now what the server would refuse. Without a load, `make`
     // builds them together with the table.
     if load {
-        survey.refused.extend(rehearse(&session, &survey.missing).await?);
+        survey.refused.extend(dry_run(&session, &survey.missing).await?);
     }
     if !survey.refused.is_empty() {
-        return Err(Error::config(format!("prepare the destination: {}", listed(&survey.refused))));
+        return Err(Error::config(format!("prepare the destination: {}", join_findings(&survey.refused))));
     }
     let is_any_missing = !survey.missing.is_empty();
     for shape in parents_first(survey.missing) {
         make(&session, &shape, load).await?;
-        destination.fits(&shape);
+        destination.record_fit(&shape);
     }
     if is_any_missing {
         destination.tables_changed();
     }
-    // A PostgreSQL source brings its own table of versions.
+    // A PostgreSQL source needs no such step: its table `audit_version` is copied like any other.
     if destination.is_audit && matches!(tables, [table] if table.name == audit::EVENTS) {
         audit_version(&session).await?;
     }
     Ok(())
 }
 
-/// Creates the table that tells Teleport that its table of events exists, unless Teleport has created it.
+/// Creates the table `audit_version`, unless Teleport has done so. It tells Teleport that the table of events exists.
 async fn audit_version(session: &Session) -> Result<()> {
     let found = Target::find(session, "public", "audit_version").await?;
     if found.is_some_and(|found| !found.was_empty) {
@@ -115,10 +116,10 @@ fn parents_first(mut tables: Vec<Arc<Shape>>) -> Vec<Arc<Shape>> {
     ordered
 }
 
-/// Lists the columns that the source generates and that are ordinary columns in the destination. The stream does not
-/// carry their values.
-fn uncomputed(target: &Target, shape: &Shape) -> Vec<String> {
-    let is_ordinary = |name: &str| target.place(name).is_some_and(|place| !place.generated);
+/// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The stream does
+/// not carry their values.
+fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
+    let is_ordinary = |name: &str| target.column(name).is_some_and(|existing| !existing.generated);
     let columns = shape.generated.iter().map(|generated| &generated.column);
     let clause = |column: &Column| {
         let expression = column.default.as_deref().unwrap_or_default();
@@ -128,8 +129,8 @@ fn uncomputed(target: &Target, shape: &Shape) -> Vec<String> {
 }
 
 /// Returns a warning that names the columns that allow NULL in the source but not in the destination.
-fn strict(target: &Target, shape: &Shape) -> Option<Finding> {
-    let takes_none = |name: &str| target.place(name).is_some_and(|place| place.not_null);
+fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
+    let takes_none = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
     let columns = shape.columns.iter().enumerate().filter(|(index, _)| !shape.key.contains(index));
     let columns = columns.filter(|(_, column)| !column.not_null && takes_none(&column.name));
     let columns: Vec<String> = columns.map(|(_, column)| ddl::quote(&column.name)).collect();
@@ -143,9 +144,9 @@ fn strict(target: &Target, shape: &Shape) -> Option<Finding> {
     (!columns.is_empty()).then(|| Finding::new(Level::Warning, what, mend))
 }
 
-/// Returns an error if rows with different keys can conflict. Siblings keep only the order of each key, so they could
-/// give a unique value to its new row before they have taken it from the old one.
-fn unordered(shape: &Shape) -> Option<Finding> {
+/// Returns an error finding if the table has a unique index besides its key. The partitions of a topic keep changes in
+/// order only per key. So a unique value could reach its new row before it has left the old row.
+fn needs_total_order(shape: &Shape) -> Option<Finding> {
     let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
     let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
     let name = constraints.chain(indexes).find(|name| **name != shape.key_index)?;
@@ -168,23 +169,23 @@ pub async fn refusals(
     load: bool,
 ) -> Result<Vec<Finding>> {
     let mut survey = Survey::default();
-    for table in tables.iter().filter(|table| !table.goes_along()) {
-        match survey.look(session, destination, &Shape::of(table)?, load, Act::Look).await {
+    for table in tables.iter().filter(|table| !table.is_pseudo()) {
+        match survey.look(session, destination, &Shape::of(table)?, load, Mode::Report).await {
             Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
                 survey.refused.push(Finding::of_error(&error))
             }
             looked => looked?,
         }
     }
-    survey.refused.extend(rehearse(session, &survey.missing).await?);
+    survey.refused.extend(dry_run(session, &survey.missing).await?);
     Ok(survey.refused)
 }
 
 /// What to do about a new column of the source's table that the destination lacks: add it, or only report it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Act {
-    Widen,
-    Look,
+enum Mode {
+    AddColumns,
+    Report,
 }
 
 /// The differences between the destination's tables and the source's.
@@ -203,26 +204,26 @@ impl Survey {
         destination: &Destination,
         shape: &Arc<Shape>,
         load: bool,
-        act: Act,
+        mode: Mode,
     ) -> Result<()> {
         const ALTER: &str =
             "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
-        self.refused.extend(unordered(shape).filter(|_| destination.has_siblings));
+        self.refused.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
         let Some(mut target) = Target::find(session, &shape.schema, &shape.name).await? else {
             self.missing.push(names::free(session, Arc::clone(shape)).await?);
             return Ok(());
         };
-        if act == Act::Look {
-            self.refused.extend(strict(&target, shape));
+        if mode == Mode::Report {
+            self.refused.extend(stricter_not_null(&target, shape));
             self.refused.extend(indexes::differences(session, &target, shape).await?);
         }
         // Look for columns that the source has renamed while driftless was stopped.
         let before = destination.fitted(&target.name);
         if let Some(why) = renamed(&target, shape, before.as_deref()).filter(|_| !load) {
-            match act {
-                Act::Look => self.refused.push(Finding::new(Level::Error, why, "")),
+            match mode {
+                Mode::Report => self.refused.push(Finding::new(Level::Error, why, "")),
                 // Only warn: the stream may first bring older rows, which fit the destination's table.
-                Act::Widen => {
+                Mode::AddColumns => {
                     tracing::warn!(
                         "the stream will stop when it reaches a schema change that driftless cannot repeat: {why}"
                     )
@@ -230,25 +231,25 @@ impl Survey {
             }
             return Ok(());
         }
-        if !load && act == Act::Look && !additions(destination, &target, shape)?.is_empty() {
+        if !load && mode == Mode::Report && !additions(destination, &target, shape)?.is_empty() {
             return Ok(());
         }
-        if !load && act == Act::Widen && widen(session, destination, &target, shape).await? {
+        if !load && mode == Mode::AddColumns && widen(session, destination, &target, shape).await? {
             target = Target::find(session, &shape.schema, &shape.name).await?.unwrap_or(target);
             destination.tables_changed();
         }
         let mut misfits = target.misfits(shape, &[]);
-        let ordinary = uncomputed(&target, shape);
+        let ordinary = not_generated(&target, shape);
         if load {
             misfits.extend(ordinary);
         } else if !ordinary.is_empty() {
             // A stream goes on without the values of generated columns. `verify` counts the rows that differ in them.
             let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
-            match act {
-                Act::Look => {
+            match mode {
+                Mode::Report => {
                     self.refused.push(Finding::new(Level::Warning, what, "generate it in the destination too"))
                 }
-                Act::Widen => tracing::error!("{what}"),
+                Mode::AddColumns => tracing::error!("{what}"),
             }
         }
         let key: Vec<&str> = shape.key.iter().map(|&column| shape.columns[column].name.as_str()).collect();
@@ -256,7 +257,7 @@ impl Survey {
             misfits.push(format!("has no unique index on ({})", key.join(", ")));
         }
         if misfits.is_empty() {
-            destination.fits(shape);
+            destination.record_fit(shape);
         } else {
             let what = format!("table {:?} {}", target.name, misfits.join(", "));
             self.refused.push(Finding::new(Level::Error, what, ALTER));
@@ -266,14 +267,14 @@ impl Survey {
 }
 
 /// Joins findings into one sentence. If neighbouring findings have the same advice, the sentence gives it once.
-fn listed(findings: &[Finding]) -> String {
+fn join_findings(findings: &[Finding]) -> String {
     let same = findings.chunk_by(|one, next| one.mend == next.mend);
-    let told = same.map(|findings| {
+    let clauses = same.map(|findings| {
         let what: Vec<&str> = findings.iter().map(|finding| finding.what.as_str()).collect();
         let mend = findings.first().map_or("", |finding| finding.mend.as_str());
         if mend.is_empty() { what.join("; ") } else { format!("{}: {mend}", what.join("; ")) }
     });
-    told.collect::<Vec<_>>().join("; ")
+    clauses.collect::<Vec<_>>().join("; ")
 }
 
 /// Creates a table in the destination. With `load`, its keys and indexes are left for [`settle`].
@@ -324,7 +325,7 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
     let waiting =
         waiting.map_err(|error| translate(&error, "look up which tables of the destination still need their keys"))?;
     let waiting: Vec<String> = waiting.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
-    for table in tables.iter().filter(|table| !table.goes_along()) {
+    for table in tables.iter().filter(|table| !table.is_pseudo()) {
         let shape = Shape::of(table)?;
         if !waiting.contains(&shape.full_name()) {
             continue;
@@ -333,7 +334,7 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
         let broken = |error| translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()));
         let (mut refused, table_sql) = (Vec::new(), ddl::qualified(&shape.schema, &shape.name));
         for statement in ddl::after_load(&shape) {
-            if let Err(error) = locks::alone(&session, destination, &table_sql, &statement).await {
+            if let Err(error) = locks::run_exclusive(&session, destination, &table_sql, &statement).await {
                 refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
             }
         }

@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::{beat, held, ledger};
+use super::{beat, ledger, ownership};
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::writer::destination::Destination;
-use crate::backends::postgres::writer::fence::{HOLD, expel};
+use crate::backends::postgres::writer::fence::{HOLD, end_sessions};
 use crate::backends::postgres::writer::lane::Lane;
 use crate::backends::postgres::writer::session::Session;
 use crate::error::{Error, Result};
@@ -34,7 +34,7 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'
 pub(super) const BEGIN: &str =
     "begin; set local lock_timeout = '2s'; set local idle_in_transaction_session_timeout = '20s'";
 /// LIMIT: how long a claim retries while another session keeps taking the locks that it needs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a stream: see [`crate::sink::Sink::claim`].
 pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, Lane)> {
@@ -45,14 +45,14 @@ pub async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(Lan
     make(&session, destination.layout).await?;
     let (record, foreign) = take(&session, destination.layout, claim).await?;
     tracing::debug!(stream = %claim.stream, lane = claim.lane, epoch = record.epoch, "claimed");
-    tell(&session, destination.layout);
+    warn_about_settings(&session, destination.layout);
     let lane = Lane::new(destination, claim, foreign, session, &record);
     Ok((record, lane))
 }
 
 /// Warns of the consequences if the role may not change some server settings.
-fn tell(session: &Session, layout: Layout) {
-    // `log_parameter_max_length` matters only together with other settings: `overheard` below says whether it does.
+fn warn_about_settings(session: &Session, layout: Layout) {
+    // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
     let settings = session.refused.iter().filter(|name| **name != "log_parameter_max_length");
     let (triggers, log): (Vec<&str>, Vec<&str>) = settings.partition(|name| **name == "session_replication_role");
     if !triggers.is_empty() {
@@ -68,12 +68,12 @@ fn tell(session: &Session, layout: Layout) {
              that fails"
         );
     }
-    if session.overheard && !(layout == Layout::Teleport && session.temporaries) {
+    if session.logs_parameters && !(layout == Layout::Teleport && session.temporaries) {
         tracing::error!(
             "the destination's server logs each row that is written, with all its values: `driftless check` prints how \
              to stop that"
         );
-    } else if session.overheard {
+    } else if session.logs_parameters {
         tracing::warn!(
             "the destination's server logs the parameters of statements, so driftless writes items by COPY, which is \
              slower but not logged: `driftless check` prints how to stop that"
@@ -98,7 +98,7 @@ async fn make(session: &Session, layout: Layout) -> Result<()> {
 }
 
 /// A lane's row in `driftless.lane`, as a claim finds it.
-struct Standing {
+struct LaneRow {
     epoch: i64,
     number: i64,
     open: bool,
@@ -111,11 +111,11 @@ async fn take(session: &Session, layout: Layout, claim: &Claim) -> Result<(LaneR
     let broken = |error| translate(&error, format!("claim lane {lane} of stream {stream}"));
     let begun = Instant::now();
     loop {
-        let found = standing(client, claim, false).await.map_err(broken)?;
+        let found = read_lane_row(client, claim, false).await.map_err(broken)?;
         admit(claim, found.as_ref())?;
         // Do this before taking the lock: the previous owner may hold it in a transaction that never ends.
         if let Some(found) = found {
-            expel(client, stream, Some((lane, found.epoch))).await?;
+            end_sessions(client, stream, Some((lane, found.epoch))).await?;
         }
         client.batch_execute(BEGIN).await.map_err(broken)?;
         let taken = locked(session, layout, claim).await;
@@ -125,7 +125,7 @@ async fn take(session: &Session, layout: Layout, claim: &Claim) -> Result<(LaneR
             client.execute(beat::FORGET_OLDER, &[&stream, &lane]).await.map_err(broken)?;
             return Ok(taken);
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             return Err(Error::transient(format!(
                 "claim lane {lane} of stream {stream}: another session keeps the lane's record locked"
             )));
@@ -146,7 +146,7 @@ async fn locked(session: &Session, layout: Layout, claim: &Claim) -> Result<Opti
     if let Some(record) = &record {
         refuse_other_layout(claim, &record.scope.layout)?;
     }
-    let relaid = record.as_ref().filter(|record| record.scope.lanes != claim.scope.lanes);
+    let resized = record.as_ref().filter(|record| record.scope.lanes != claim.scope.lanes);
     client
         .execute(
             "insert into driftless.lane (stream, lane) select $1, l from generate_series(0, $2::int - 1) l on conflict do nothing",
@@ -154,39 +154,42 @@ async fn locked(session: &Session, layout: Layout, claim: &Claim) -> Result<Opti
         )
         .await
         .map_err(broken)?;
-    if relaid.is_some() {
-        expel(client, stream, None).await?;
+    if resized.is_some() {
+        end_sessions(client, stream, None).await?;
     }
-    let found = match standing(client, claim, true).await {
+    let found = match read_lane_row(client, claim, true).await {
         Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => return Ok(None),
         other => other.map_err(broken)?,
     };
     admit(claim, found.as_ref())?;
     let found = found.ok_or_else(|| Error::bug("claim: the lane's row is missing right after it was created"))?;
     if found.backend.is_some() {
-        // The previous owner may have opened a new session after the first call of `expel`.
-        expel(client, stream, Some((lane, found.epoch))).await?;
+        // The previous owner may have opened a new session after the first call of `end_sessions`.
+        end_sessions(client, stream, Some((lane, found.epoch))).await?;
     }
-    let (epoch, number) = (ledger::whole(found.epoch + 1)?, ledger::whole(found.number)?);
+    let (epoch, number) = (ledger::unsigned(found.epoch + 1)?, ledger::unsigned(found.number)?);
     let own = record.as_ref().and_then(|record| record.lanes.get(usize::from(claim.lane)));
-    let checkpoint = match relaid {
-        Some(record) => relay(client, claim, record).await?,
+    let checkpoint = match resized {
+        Some(record) => change_lane_count(client, claim, record).await?,
         None => own.map(|lane| lane.checkpoint.clone()).unwrap_or_default(),
     };
-    if layout == Layout::Teleport && !claim.stream.is_mark() && !held::hold(session, claim, record.is_some()).await? {
+    if layout == Layout::Teleport
+        && !claim.stream.is_mark()
+        && !ownership::take_table(session, claim, record.is_some()).await?
+    {
         return Ok(None);
     }
     let foreign = write(client, claim, found.epoch + 1).await.map_err(broken)?;
     Ok(Some((LaneRecord { epoch, number, beat: 0, checkpoint }, foreign)))
 }
 
-async fn standing(client: &Client, claim: &Claim, lock: bool) -> Result<Option<Standing>, tokio_postgres::Error> {
+async fn read_lane_row(client: &Client, claim: &Claim, lock: bool) -> Result<Option<LaneRow>, tokio_postgres::Error> {
     let text = "select epoch, number, open, backend_pid, backend_start::text from driftless.lane where stream = $1 and lane = $2";
     let text = if lock { format!("{text} for update") } else { text.to_owned() };
     let row = client.query_opt(&text, &[&claim.stream.as_str(), &i32::from(claim.lane)]).await?;
     row.map(|row| {
         let backend: (Option<i32>, Option<String>) = (row.try_get(3)?, row.try_get(4)?);
-        Ok(Standing {
+        Ok(LaneRow {
             epoch: row.try_get(0)?,
             number: row.try_get(1)?,
             open: row.try_get(2)?,
@@ -197,20 +200,22 @@ async fn standing(client: &Client, claim: &Claim, lock: bool) -> Result<Option<S
 }
 
 /// Refuses the claim if the lane has changed since the claiming process read its record.
-fn admit(claim: &Claim, found: Option<&Standing>) -> Result<()> {
+fn admit(claim: &Claim, found: Option<&LaneRow>) -> Result<()> {
     let state = match found {
         None => LaneState::Missing,
         // A change of the lane count closes all lanes. Until the next claim of this lane, a process that has never seen
         // the lane may claim it.
         Some(found) if !found.open && claim.seen.unwrap_or(0) == 0 => LaneState::New,
-        Some(found) => LaneState::Claimed { epoch: ledger::whole(found.epoch)?, number: ledger::whole(found.number)? },
+        Some(found) => {
+            LaneState::Claimed { epoch: ledger::unsigned(found.epoch)?, number: ledger::unsigned(found.number)? }
+        }
     };
     crate::ledger::admit(claim, state)
 }
 
 /// Changes the number of lanes. Each new lane starts at the frontier, the checkpoint that all old lanes have reached.
 /// It stays closed until a process claims it. Returns the frontier.
-async fn relay(client: &Client, claim: &Claim, record: &StreamRecord) -> Result<Checkpoint> {
+async fn change_lane_count(client: &Client, claim: &Claim, record: &StreamRecord) -> Result<Checkpoint> {
     let broken = |error| translate(&error, format!("change the number of lanes of stream {}", claim.stream));
     let frontier = record.frontier();
     client

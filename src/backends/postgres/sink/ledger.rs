@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `stream` | stream | owner, scope, format of the records |
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
-//! | `position` | lane and partition | up to which position the lane has written, as text; see also [`super::held`] |
+//! | `position` | lane and partition | the position that the lane has reached, as text; see [`super::ownership`] |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
 //! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::beat`] |
 //!
@@ -41,14 +41,14 @@ const PRESENT: &str = "\
 
 /// Begins a transaction that reads the records. LIMIT: the transaction fails if another session, such as a
 /// `vacuum full`, keeps our tables locked for longer than this.
-const LOOK: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
+const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
 /// Which of driftless' tables exist.
 #[derive(Clone, Copy, Debug)]
 pub struct Present {
     /// The tables that hold the records of streams.
     records: bool,
-    /// The table of heartbeats. A claim adds it to records of an earlier format.
+    /// The table of heartbeats. Earlier releases did not create it; the next claim does.
     beats: bool,
 }
 
@@ -79,13 +79,13 @@ const FEEDER: &str = "\
         and k.database = (select oid from pg_database where datname = current_database()) \
         and k.classid = hashtext('driftless lane ' || p.stream)::oid and k.objid = p.lane::oid) limit 1";
 
-/// Returns the name of a running stream that copies from the store `place` into this database. The names of the store's
-/// partitions begin with `place`. Also returns `None` if the role may not read the records.
+/// Returns the name of a running stream that copies into this database from a source whose partition names begin with
+/// `prefix`. Returns `None` if there is no such stream, or if the role may not read the records.
 ///
 /// # Errors
 /// Connection errors.
-pub async fn feeder(client: &Client, place: &str) -> Result<Option<String>> {
-    match client.query_opt(FEEDER, &[&place]).await {
+pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
+    match client.query_opt(FEEDER, &[&prefix]).await {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
         Err(error) => Err(translate(&error, "look for a stream that writes into the source")),
@@ -102,7 +102,7 @@ pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<Stream
     if !present.records {
         return Ok(None);
     }
-    client.batch_execute(LOOK).await.map_err(broken)?;
+    client.batch_execute(BEGIN_READ).await.map_err(broken)?;
     let mut record = read(client, stream).await?;
     if let Some(record) = record.as_mut().filter(|_| present.beats) {
         let name = stream.as_str();
@@ -111,7 +111,7 @@ pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<Stream
             let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
             let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
             if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
-                lane.beat = whole(get(&row, 2)?)?;
+                lane.beat = unsigned(get(&row, 2)?)?;
             }
         }
     }
@@ -150,8 +150,8 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
     let text = "select lane, epoch, number from driftless.lane where stream = $1 and lane < $2";
     for row in client.query(text, &[&name, &lanes]).await.map_err(broken)? {
         let lane = lane_of(&mut record, get(&row, 0)?)?;
-        lane.epoch = whole(get(&row, 1)?)?;
-        lane.number = whole(get(&row, 2)?)?;
+        lane.epoch = unsigned(get(&row, 1)?)?;
+        lane.number = unsigned(get(&row, 2)?)?;
     }
     let text = "select lane, partition, position from driftless.position where stream = $1 and lane < $2";
     for row in client.query(text, &[&name, &lanes]).await.map_err(broken)? {
@@ -168,8 +168,8 @@ fn lane_of(record: &mut StreamRecord, lane: i32) -> Result<&mut LaneRecord> {
     })
 }
 
-/// Converts a `bigint` of the records, which is never negative.
-pub fn whole(number: i64) -> Result<u64> {
+/// Converts an epoch or a counter from `bigint` to `u64`. Fails if it is negative.
+pub fn unsigned(number: i64) -> Result<u64> {
     u64::try_from(number)
         .map_err(|_| Error::corrupt(format!("read a stream's records: a number is negative: {number}")))
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{build, held, ledger, rehearse, teleport};
+use super::{build, dry_run, ledger, ownership, teleport};
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::kvrow;
 use crate::backends::postgres::writer::destination::Destination;
@@ -20,13 +20,15 @@ pub async fn preflight(
     load: bool,
 ) -> Result<Vec<Finding>> {
     let session = Session::open(destination).await?;
-    let patience = session.client.batch_execute(locks::TO_LOOK).await;
-    patience.map_err(|error| translate(&error, "inspect the destination's tables"))?;
+    let timeout = session.client.batch_execute(locks::SET_READ_TIMEOUT).await;
+    timeout.map_err(|error| translate(&error, "inspect the destination's tables"))?;
     let mut refused = Vec::new();
     let admitted = match ledger::inspect(&session.client, &claim.stream).await? {
         Some(record) => crate::ledger::refuse_other_layout(claim, &record.scope.layout),
         None if destination.layout == Layout::Raw || claim.foreign => Ok(()),
-        None if ledger::present(&session.client).await?.complete() => held::refuse_neighbours(&session, claim).await,
+        None if ledger::present(&session.client).await?.complete() => {
+            ownership::refuse_neighbours(&session, claim).await
+        }
         None => Ok(()),
     };
     if let Err(error) = admitted {
@@ -40,7 +42,7 @@ pub async fn preflight(
         Err(error) => refused.push(Finding::of_error(&error)),
         Ok(true) => {}
         Ok(false) if Target::find(&session, &session.schema, "kv").await?.is_some() => {}
-        Ok(false) => refused.extend(rehearse::rehearse(&session, &[Arc::new(kvrow::shape(&session.schema))]).await?),
+        Ok(false) => refused.extend(dry_run::dry_run(&session, &[Arc::new(kvrow::shape(&session.schema))]).await?),
     }
     Ok(refused)
 }

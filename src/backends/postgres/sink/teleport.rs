@@ -15,8 +15,8 @@ const VERSION: i32 = 2;
 /// Takes the lock that also guards the creation of driftless' own records.
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
-/// Records, for every lane in the Teleport layout, that the lane's items are gone. For a lane whose table is in another
-/// schema this is wrong, but it only causes a needless comparison.
+/// Marks every lane in the Teleport layout as having lost its items. This also marks lanes whose table is in another
+/// schema, which only causes a needless comparison.
 const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
     select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
     on conflict do nothing";

@@ -36,7 +36,7 @@ impl Rows {
         loop {
             match self.parser.parse(&self.chunk)? {
                 Step::Row(len) => {
-                    let seen = see(Fields { bytes: &self.chunk, places: &self.parser.fields })?;
+                    let seen = see(Fields { bytes: &self.chunk, spans: &self.parser.fields })?;
                     self.chunk.advance(len);
                     self.passed = len;
                     return Ok(Some(seen));
@@ -73,13 +73,13 @@ impl Rows {
 #[derive(Clone, Copy)]
 pub struct Fields<'a> {
     bytes: &'a [u8],
-    places: &'a [Option<(usize, usize)>],
+    spans: &'a [Option<(usize, usize)>],
 }
 
 impl<'a> Fields<'a> {
     /// Returns the bytes of field `index`; `None` if the field is null or does not exist.
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
-        let (start, len) = self.places.get(index).copied().flatten()?;
+        let (start, len) = self.spans.get(index).copied().flatten()?;
         self.bytes.get(start..start + len)
     }
 }

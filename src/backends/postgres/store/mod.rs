@@ -11,10 +11,10 @@
 //! exactly once, even if other rows come and go. Nothing is written, and every session is read-only.
 
 mod copy;
-mod kept;
 mod order;
 mod plan;
 mod range;
+mod reader_cache;
 mod run;
 mod sequences;
 mod sessions;
@@ -43,9 +43,9 @@ use super::fingerprint;
 use super::sequence;
 use super::shape::Shape;
 use copy::{Fields, Rows};
-use kept::{KEPT, Kept};
 use plan::{Plan, Scratch};
 use range::Bounds;
+use reader_cache::{MAX_READERS, ReaderCache};
 use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
@@ -53,7 +53,7 @@ use values::{Raw, field};
 
 /// LIMIT: sessions of a store: one for each open statement, and two for everything else. Each [`Run`] has another
 /// session of its own.
-const SESSIONS: usize = KEPT + 2;
+const SESSIONS: usize = MAX_READERS + 2;
 /// LIMIT: pages (8 KiB each) to sample for each range. The sampled keys say where to cut a table into ranges; a few
 /// hundred rows are precise enough.
 const SAMPLE: u64 = 16;
@@ -63,7 +63,7 @@ const DRAIN: usize = 1 << 20;
 /// A table with fewer bytes than this is one range.
 const SMALL: u64 = 4 << 20;
 
-/// Which tables a store shows.
+/// Which tables a store reads.
 #[derive(Clone)]
 enum View {
     /// The tables of a source.
@@ -72,7 +72,7 @@ enum View {
     TeleportSink,
     /// The tables of a sink that are copies of a source's tables, as far as they exist.
     RawSink { source: Endpoint, scope: Scope },
-    /// The tables of a sink that are copies of these tables, which a source had earlier.
+    /// A sink's copies of these tables. The definitions were recorded earlier, so the source is not needed.
     Copy(Vec<Shape>),
 }
 
@@ -85,10 +85,10 @@ pub struct PgStore {
     /// The tables that were last reported as left out.
     left_out: Mutex<Vec<Refusal>>,
     plans: Mutex<HashMap<String, Arc<Plan>>>,
-    /// Statements of a frozen store that are still being read, by range.
-    streams: Kept<Stream>,
-    /// Sorted keys for the next pages, by range. Only for a store that is not frozen.
-    runs: Kept<Run>,
+    /// Open COPY statements, by range. Only used if the store reads in a snapshot.
+    streams: ReaderCache<Stream>,
+    /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
+    runs: ReaderCache<Run>,
     /// The session whose transaction holds the snapshot of a frozen store.
     _holder: Option<Client>,
 }
@@ -100,30 +100,29 @@ struct Stream {
 }
 
 impl PgStore {
-    /// Creates a store that shows the tables of a source. It connects when it is first needed.
+    /// Creates a store that reads the tables of a source. It connects when it is first needed.
     pub fn source(endpoint: &Endpoint, scope: Scope, need: Need) -> Self {
         Self::new(endpoint, View::Source(scope, need))
     }
 
-    /// Creates a store that shows Teleport's table of a sink.
+    /// Creates a store that reads Teleport's table in a sink.
     pub fn teleport_sink(endpoint: &Endpoint) -> Self {
         Self::new(endpoint, View::TeleportSink)
     }
 
-    /// Creates a store that shows the tables of a sink that are copies of a source's tables. Finds them by name. The
-    /// source determines the keys, and whether bodies are text or binary. A missing table appears as soon as it is
-    /// created.
+    /// Creates a store that reads a sink's copies of the source's tables. Finds them by name. The source determines the
+    /// keys, and whether bodies are text or binary. A missing table appears as soon as it is created.
     pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
         Self::new(endpoint, View::RawSink { source: source.clone(), scope })
     }
 
-    /// Creates a store that shows the tables of a sink that are copies of `tables`, which a source had earlier. Does
-    /// not ask the source.
+    /// Creates a store that reads a sink's copies of `tables`. Uses the given definitions, and does not connect to the
+    /// source.
     ///
     /// # Errors
     /// Corrupt, for a table whose shape cannot be read.
     pub fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
-        let tables = tables.iter().filter(|table| !table.goes_along());
+        let tables = tables.iter().filter(|table| !table.is_pseudo());
         let shapes = tables.map(|table| Shape::decode(&table.shape)).collect::<Result<_>>()?;
         Ok(Self::new(endpoint, View::Copy(shapes)))
     }
@@ -135,13 +134,13 @@ impl PgStore {
             publication: None,
             left_out: Mutex::default(),
             plans: Mutex::default(),
-            streams: Kept::new(),
-            runs: Kept::new(),
+            streams: ReaderCache::new(),
+            runs: ReaderCache::new(),
             _holder: None,
         }
     }
 
-    /// Restricts the store to the tables that a stream with this publication follows, once the publication exists.
+    /// Restricts the store to the tables of `publication`, as soon as that publication exists.
     #[must_use]
     pub fn following(mut self, publication: &str) -> Self {
         self.publication = Some(publication.to_owned());
@@ -160,7 +159,7 @@ impl PgStore {
             View::Source(scope, need) => {
                 let found = tables::shown(&client, scope, *need, self.publication.as_deref()).await?;
                 if self.publication.is_none() {
-                    self.tell(&found.refused);
+                    self.log_left_out(&found.refused);
                 }
                 found.tables
             }
@@ -188,10 +187,10 @@ impl PgStore {
 
     /// Logs the tables that are left out, whenever this list changes. If a stream follows the source, the stream
     /// reports them instead.
-    fn tell(&self, refused: &[Refusal]) {
-        let mut told = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
-        if *told != *refused {
-            *told = refused.to_vec();
+    fn log_left_out(&self, refused: &[Refusal]) {
+        let mut logged = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
+        if *logged != *refused {
+            *logged = refused.to_vec();
             for refusal in refused {
                 tracing::error!(
                     table = %refusal.table,
@@ -202,8 +201,8 @@ impl PgStore {
         }
     }
 
-    /// Fails unless all tables that the configuration names can be shown.
-    async fn whole(&self) -> Result<()> {
+    /// Fails if a table that the configuration names cannot be replicated.
+    async fn require_all_tables(&self) -> Result<()> {
         let View::Source(scope, need) = &self.view else { return Ok(()) };
         let client = self.sessions.endpoint().borrow().await?;
         let need = if self.publication.is_some() { Need::Tail } else { *need };
@@ -241,7 +240,7 @@ impl PgStore {
         while let Some(cursor) = stream.rows.next(cursor_of).await? {
             cursors.push(cursor);
         }
-        stream.lease.rest();
+        stream.lease.idle();
         Ok(Bounds::cut(&cursors, count))
     }
 
@@ -278,7 +277,7 @@ impl PgStore {
     }
 
     async fn page(&self, range: &Range, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
-        if range.table.goes_along() {
+        if range.table.is_pseudo() {
             return self.scan_sequences(after, batch).await;
         }
         let (table, bounds) = Bounds::parse(&range.name, self.is_teleport())?;
@@ -307,9 +306,9 @@ impl PgStore {
             ended = stream.rows.next(|row| plan.push_scanned(row, &mut batch, index, &mut scratch)).await?.is_none();
         }
         let count = batch.len() - before;
-        plan.learn(count, batch.bytes());
+        plan.record_page(count, batch.bytes());
         if ended {
-            stream.lease.rest();
+            stream.lease.idle();
             if limit.is_none_or(|limit| count < limit) {
                 batch.mark(Position::End);
                 return Ok(batch);
@@ -320,7 +319,7 @@ impl PgStore {
         if frozen && !ended {
             self.streams.keep(&range.name, at, stream);
         } else if !ended && stream.rows.drain(DRAIN).await? {
-            stream.lease.rest();
+            stream.lease.idle();
         }
         Ok(batch)
     }
@@ -342,7 +341,7 @@ impl PgStore {
     }
 
     async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
-        if table.goes_along() {
+        if table.is_pseudo() {
             return self.get_sequences(keys, batch).await;
         }
         let Some(mut plan) = self.plan(&table.name).await? else {
@@ -369,7 +368,7 @@ impl PgStore {
             plan.encode(|column| field(&row, column), &mut scratch)?;
             batch.push(Op::Put, false, index, &scratch.key, &scratch.body, 0);
         }
-        lease.rest();
+        lease.idle();
         Ok(batch)
     }
 
@@ -377,7 +376,7 @@ impl PgStore {
     ///
     /// Each open transaction keeps a lock on its own id until its rows are visible, so the locks show all of them. A
     /// snapshot does not: it omits open transactions that are newer than the last one that has *ended*.
-    async fn settled(&self) -> Result<()> {
+    async fn wait_for_open_transactions(&self) -> Result<()> {
         // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
         const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
         const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
@@ -418,7 +417,7 @@ impl PgStore {
 
 impl Store for PgStore {
     fn begin(&self) -> Fut<'_, ()> {
-        Box::pin(self.whole())
+        Box::pin(self.require_all_tables())
     }
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
@@ -446,7 +445,7 @@ impl Store for PgStore {
                 return Ok(sequences::range(sequence::table()));
             }
             let plan = self.plan(table).await?.ok_or_else(|| missing(table))?;
-            // Drop the run that an abandoned scan of this range may have left: it lacks newer keys.
+            // An abandoned scan of this range may have left its sorted keys. Drop them: newer keys are missing there.
             self.runs.end(name);
             Ok(Range { name: name.to_owned(), table: Arc::clone(&plan.table) })
         })
@@ -461,7 +460,7 @@ impl Store for PgStore {
     }
 
     fn visible(&self) -> Fut<'_, ()> {
-        Box::pin(async { if self.sessions.is_frozen() { Ok(()) } else { self.settled().await } })
+        Box::pin(async { if self.sessions.is_frozen() { Ok(()) } else { self.wait_for_open_transactions().await } })
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {

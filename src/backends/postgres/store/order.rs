@@ -39,7 +39,7 @@ struct Part {
     form: Form,
     /// The expression that SQL sorts by.
     expression: String,
-    /// Whether the column is selected again after the columns of the body, because the cursor needs another form.
+    /// Whether the scan selects the column a second time, because the cursor needs another encoding than the row.
     extra: bool,
 }
 
@@ -88,7 +88,7 @@ impl Order {
                 Form::Image => format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text()),
                 _ => ddl::quote(&column.name),
             };
-            // In a text body, only values of text types have the form that a cursor needs.
+            // If rows are read as text, the cursor can reuse only the values of text types.
             let extra = form == Form::Image || (!column.binary && form != Form::Text);
             Ok(Part { column: index, oid: column.base_oid, form, expression, extra })
         };

@@ -31,7 +31,7 @@ pub struct Plan {
     from: String,
     /// Mean length of a row in a batch, in bytes; 0 if it is not known yet.
     row_bytes: AtomicUsize,
-    /// The last table of another store for which [`Plan::serves`] was called.
+    /// The table that [`Plan::serves`] checked last.
     asked: Mutex<Option<Arc<Table>>>,
 }
 
@@ -45,7 +45,7 @@ pub struct Scratch {
 
 /// A row's key, and its cursor in a scan.
 #[derive(Debug, Default)]
-pub struct Place {
+pub struct KeyCursor {
     pub key: Vec<u8>,
     pub cursor: Vec<u8>,
 }
@@ -79,7 +79,7 @@ impl Plan {
     }
 
     /// Records the length of a page, for [`Plan::page_rows`].
-    pub fn learn(&self, rows: usize, bytes: usize) {
+    pub fn record_page(&self, rows: usize, bytes: usize) {
         if let Some(row) = bytes.checked_div(rows) {
             // ORDERING: Relaxed for both. The estimate may lose one of two values that arrive at the same time.
             let known = self.row_bytes.load(Ordering::Relaxed);
@@ -124,8 +124,8 @@ impl Plan {
         ))
     }
 
-    /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order. [`Plan::place`]
-    /// decodes its rows.
+    /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order.
+    /// [`Plan::key_cursor`] decodes its rows.
     pub fn keys(&self, bounds: &Bounds, after: &[u8]) -> Result<String> {
         let columns: Vec<_> = self.key_columns().map(select).collect();
         Ok(format!(
@@ -236,15 +236,15 @@ impl Plan {
     }
 
     /// Returns the key and the cursor of a row that [`Plan::keys`] selected.
-    pub fn place<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>) -> Result<Place> {
-        let mut place = Place::default();
-        self.order.cursor_of_all(&field, &mut place.cursor)?;
+    pub fn key_cursor<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>) -> Result<KeyCursor> {
+        let mut entry = KeyCursor::default();
+        self.order.cursor_of_all(&field, &mut entry.cursor)?;
         let count = self.shape.key.len();
         for index in count..2 * count {
             let column = field(index).ok_or_else(|| Error::corrupt("scan a table: a key column is null"))?;
-            rowcodec::push_key_column(&mut place.key, column);
+            rowcodec::push_key_column(&mut entry.key, column);
         }
-        Ok(place)
+        Ok(entry)
     }
 
     /// Encodes key and body of a row into `scratch`. `field` returns the row's fields.
@@ -264,9 +264,8 @@ impl Plan {
     }
 }
 
-/// Returns the SQL that selects a column in the form that bodies have, and with a type that the driver knows. For any
-/// other type, the driver would ask the server about the type, on the same session. The answer would wait forever
-/// behind rows that the driver is not reading.
+/// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
+/// an unknown type on the same session, and that lookup would deadlock behind the unread rows.
 fn select(column: &Column) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),

@@ -19,14 +19,14 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, Position};
 use crate::store::Range;
 
-use super::plan::{Place, Plan, Scratch};
+use super::plan::{KeyCursor, Plan, Scratch};
 use super::range::Bounds;
 use super::sessions::{Lease, Sessions};
 use super::{DRAIN, PgStore, Raw, field};
 
-/// LIMIT: how long the server keeps an unused run. A page that comes later, because the sink was slow, costs another
-/// sort. Servers before version 14 have no such limit. There an abandoned run stays until the next scan of its range,
-/// or until the store is dropped.
+/// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
+/// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next
+/// scan of its range, or until the store is dropped.
 const IDLE: &str = "10min";
 /// LIMIT: rows of a page. With very short rows, a page could have many more. The server would then read the whole table
 /// instead of finding each row by its key.
@@ -37,7 +37,7 @@ pub struct Run {
     /// The session that has the SQL cursor.
     lease: Lease,
     /// Fetched keys that no page has used yet.
-    places: Vec<Place>,
+    entries: Vec<KeyCursor>,
     /// Whether the SQL cursor is at its end.
     ended: bool,
 }
@@ -57,13 +57,13 @@ impl Run {
         );
         let failed = |error| translate(&error, format_args!("sort the keys of table {:?}", plan.table.name));
         lease.client().batch_execute(&sql).await.map_err(failed)?;
-        lease.rest();
-        Ok(Self { lease, places: Vec::new(), ended: false })
+        lease.idle();
+        Ok(Self { lease, entries: Vec::new(), ended: false })
     }
 
-    /// Fetches keys until `places` has at least `count` of them, or none are left.
+    /// Fetches keys until `entries` has at least `count` of them, or none are left.
     async fn fetch(&mut self, plan: &Plan, count: usize) -> Result<()> {
-        let lacking = count.saturating_sub(self.places.len());
+        let lacking = count.saturating_sub(self.entries.len());
         if self.ended || lacking == 0 {
             return Ok(());
         }
@@ -71,10 +71,10 @@ impl Run {
         let failed = |error| translate(&error, format_args!("read the sorted keys of table {:?}", plan.table.name));
         self.lease.busy();
         let rows = self.lease.client().query_typed(&sql, &[]).await.map_err(failed)?;
-        self.lease.rest();
+        self.lease.idle();
         self.ended = rows.len() < lacking;
         for row in &rows {
-            self.places.push(plan.place(|column| field(row, column))?);
+            self.entries.push(plan.key_cursor(|column| field(row, column))?);
         }
         Ok(())
     }
@@ -109,12 +109,12 @@ impl PgStore {
             }
         };
         let before = batch.len();
-        let asked = &run.places[..count.min(run.places.len())];
-        let passed = self.show(plan, asked, &mut batch, fill.saturating_mul(2)).await?;
-        plan.learn(batch.len() - before, batch.bytes());
-        let last = run.places.drain(..passed).next_back();
+        let asked = &run.entries[..count.min(run.entries.len())];
+        let passed = self.append_rows(plan, asked, &mut batch, fill.saturating_mul(2)).await?;
+        plan.record_page(batch.len() - before, batch.bytes());
+        let last = run.entries.drain(..passed).next_back();
         match last {
-            Some(last) if !run.ended || !run.places.is_empty() => {
+            Some(last) if !run.ended || !run.entries.is_empty() => {
                 let at = Position::at(last.cursor);
                 batch.mark(at.clone());
                 self.runs.keep(&range.name, at, run);
@@ -124,13 +124,13 @@ impl PgStore {
         Ok(batch)
     }
 
-    /// Appends the rows at `places` as they are now, until the batch has `most` bytes. Returns how many places it has
-    /// processed.
-    async fn show(&self, plan: &Plan, places: &[Place], batch: &mut Batch, most: usize) -> Result<usize> {
-        if places.is_empty() {
+    /// Appends the current rows for the keys in `entries`, until the batch has `most` bytes. Returns how many entries
+    /// it has processed.
+    async fn append_rows(&self, plan: &Plan, entries: &[KeyCursor], batch: &mut Batch, most: usize) -> Result<usize> {
+        if entries.is_empty() {
             return Ok(0);
         }
-        let keys: Vec<&[u8]> = places.iter().map(|place| &place.key[..]).collect();
+        let keys: Vec<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
         let (sql, types) = plan.get(true);
         let arrays: Vec<_> = plan.key_arrays(&keys)?.into_iter().map(Raw).collect();
         let failed = |error| translate(&error, format_args!("read a page of table {:?}", plan.table.name));
@@ -151,17 +151,17 @@ impl PgStore {
             let number: i64 = row.try_get(plan.shape.columns.len()).map_err(failed)?;
             let number = usize::try_from(number).unwrap_or_default();
             // During a load, a destination has no unique index yet, so a key and its number may come twice.
-            let place = places.get(number.wrapping_sub(1)).filter(|_| number >= passed);
-            let place = place.ok_or_else(|| Error::bug("read a page: the rows are not in the requested order"))?;
+            let entry = entries.get(number.wrapping_sub(1)).filter(|_| number >= passed);
+            let entry = entry.ok_or_else(|| Error::bug("read a page: the rows are not in the requested order"))?;
             plan.encode(|column| field(&row, column), &mut scratch)?;
             // For some types (`citext`) the server also finds a row whose key is spelled differently. That row was
             // written after the run began, so leave it out, like all newer rows.
-            if scratch.key == place.key {
-                batch.push_scanned(table, &scratch.key, &scratch.body, &place.cursor);
+            if scratch.key == entry.key {
+                batch.push_scanned(table, &scratch.key, &scratch.body, &entry.cursor);
             }
             passed = number;
         }
-        lease.rest();
-        Ok(if over == 0 { places.len() } else { passed })
+        lease.idle();
+        Ok(if over == 0 { entries.len() } else { passed })
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn range(table: Arc<Table>) -> Range {
 }
 
 impl PgStore {
-    /// Returns the table of sequences, if this is a source that has any. A destination's sequences are only looked up
-    /// by name, because additional ones do no harm.
+    /// Returns the virtual table that lists sequences, if this store is a source with sequences. A destination's
+    /// sequences are never listed, only looked up by name: extra sequences there do no harm.
     pub(super) async fn sequences(&self, plans: &[Arc<Plan>]) -> Result<Option<Arc<Table>>> {
         let View::Source(scope, _) = &self.view else { return Ok(None) };
         let any = plans.iter().any(|plan| !plan.shape.sequences.is_empty())

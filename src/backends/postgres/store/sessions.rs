@@ -89,13 +89,14 @@ impl Lease {
         &self.member.as_ref().expect("a lease must have its session until it is dropped").client
     }
 
-    /// Marks the start of an answer. Until [`Lease::rest`], dropping the lease ends the session and its query.
+    /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
+    /// query.
     pub fn busy(&mut self) {
         self.busy = true;
     }
 
-    /// Marks the end of an answer.
-    pub fn rest(&mut self) {
+    /// Marks the session as idle: the query's result was read to its end.
+    pub fn idle(&mut self) {
         self.busy = false;
     }
 }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::relations::{Followed, Relations};
-use super::sequences::{Ahead, Read, integer};
+use super::sequences::{Read, SinkSequences, integer};
 use crate::backends::postgres::rowcodec::{self, Columns, Value};
 use crate::backends::postgres::sequence;
 use crate::backends::postgres::wire::Lsn;
@@ -21,7 +21,7 @@ use crate::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
 pub(super) struct Assembler {
     partition: PartitionId,
     boundary: Position,
-    place: Lsn,
+    lsn: Lsn,
     ordinal: u64,
     /// The commit time of the open transaction, if there is one.
     open: Option<Micros>,
@@ -30,7 +30,7 @@ pub(super) struct Assembler {
     /// ones again.
     within: bool,
     /// New values of sequences. They go into the batch before the next mark, as rows of `sequence_table`.
-    sequences: Ahead,
+    sequences: SinkSequences,
     sequence_table: Arc<Table>,
     key: Vec<u8>,
     old_key: Vec<u8>,
@@ -40,15 +40,15 @@ pub(super) struct Assembler {
 impl Assembler {
     /// Creates an assembler for a stream that starts at the position `from` of the partition.
     pub(super) fn new(partition: PartitionId, from: &Position) -> Result<Self> {
-        let place = Lsn::of(from)?;
+        let lsn = Lsn::of(from)?;
         Ok(Self {
             partition,
-            boundary: place.map_or(Position::Start, Lsn::position),
-            place: place.unwrap_or_default(),
+            boundary: lsn.map_or(Position::Start, Lsn::position),
+            lsn: lsn.unwrap_or_default(),
             ordinal: 0,
             open: None,
             within: from.ordinal() > 0,
-            sequences: Ahead::default(),
+            sequences: SinkSequences::default(),
             sequence_table: sequence::table(),
             key: Vec::new(),
             old_key: Vec::new(),
@@ -57,8 +57,8 @@ impl Assembler {
     }
 
     /// Returns the log position of the last mark.
-    pub(super) fn place(&self) -> Lsn {
-        self.place
+    pub(super) fn lsn(&self) -> Lsn {
+        self.lsn
     }
 
     /// Begins a batch at the stream's current position.
@@ -81,7 +81,7 @@ impl Assembler {
             return Err(out_of_order("the server sent a commit without a transaction"));
         }
         if self.ordinal > 0 {
-            if end <= self.place {
+            if end <= self.lsn {
                 return Err(out_of_order("a transaction arrived again after its end"));
             }
             self.within = false;
@@ -97,21 +97,21 @@ impl Assembler {
         }
     }
 
-    /// Takes sequence values that were read when the log ended at `at`. New values go into the batch before the next
-    /// mark.
-    pub(super) fn carry(&mut self, at: Lsn, values: &[Read]) {
-        self.sequences.read(values, self.open.is_none() && self.place <= at);
+    /// Adds a reading of the sequences; `at` was the end of the WAL at that time. New values go into the batch before
+    /// the next mark.
+    pub(super) fn add_sequences(&mut self, at: Lsn, values: &[Read]) {
+        self.sequences.read(values, self.open.is_none() && self.lsn <= at);
     }
 
     fn mark(&mut self, end: Lsn, batch: &mut Batch) {
-        if end > self.place && !self.within {
+        if end > self.lsn && !self.within {
             // Put sequence values after the transaction's changes. So the changes have the same ordinals if the
             // transaction is read again.
-            for (name, value) in self.sequences.news() {
+            for (name, value) in self.sequences.take_pending() {
                 let table = batch.table(&self.sequence_table);
                 batch.push(Op::Put, false, table, name.as_bytes(), value.to_string().as_bytes(), 0);
             }
-            self.place = end;
+            self.lsn = end;
             self.boundary = end.position();
             self.ordinal = 0;
             batch.mark(self.boundary.clone());
@@ -159,7 +159,7 @@ impl Assembler {
             return Err(Error::corrupt("an inserted row marks a column as unchanged"));
         }
         let mut space = Vec::new();
-        let new = followed.settle(new, &mut space)?;
+        let new = followed.normalize(new, &mut space)?;
         cut_key(followed, new, &mut self.key)?;
         for serial in &followed.serials {
             if let Some(value) = Columns::of(new.body)?.nth(serial.column).transpose()?.and_then(integer) {
@@ -180,11 +180,11 @@ impl Assembler {
         batch: &mut Batch,
     ) -> Result<()> {
         let (mut new_space, mut old_space) = (Vec::new(), Vec::new());
-        let new = followed.settle(new, &mut new_space)?;
-        let older = old.tuple().map(|older| followed.settle(older, &mut old_space)).transpose()?;
+        let new = followed.normalize(new, &mut new_space)?;
+        let older = old.tuple().map(|older| followed.normalize(older, &mut old_space)).transpose()?;
         let (mut body, mut holes) = (new.body, new.holes);
         if let (true, Some(older)) = (holes, older) {
-            // An old key has nulls in all other columns, so it can fill only holes in the key.
+            // An old key has nulls in all other columns, so it can supply only missing values of the key.
             holes = fill(followed, older, new, matches!(old, Old::Row(_)), &mut self.body)?;
             body = &self.body;
         }
@@ -213,7 +213,7 @@ impl Assembler {
     fn delete(&mut self, followed: &Followed, old: Old<'_>, at: Micros, batch: &mut Batch) -> Result<()> {
         let older = old.tuple().ok_or_else(|| Error::corrupt("a deleted row arrived without its key"))?;
         let mut space = Vec::new();
-        let older = followed.settle(older, &mut space)?;
+        let older = followed.normalize(older, &mut space)?;
         cut_key(followed, older, &mut self.old_key)?;
         let table = batch.table(&followed.table);
         batch.push(Op::Delete, false, table, &self.old_key, &[], at);
@@ -230,8 +230,8 @@ fn cut_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<(
     rowcodec::key_of(&followed.shape, tuple.body, out)
 }
 
-/// Writes `new` to `out`, and fills its missing values from the older row: with `all` every value, otherwise only those
-/// of the key. Returns whether some are still missing.
+/// Writes `new` to `out`, and fills its missing values from the older row: every value if `all` is set, otherwise only
+/// key columns. Returns whether any value is still missing.
 fn fill(followed: &Followed, older: Tuple<'_>, new: Tuple<'_>, all: bool, out: &mut Vec<u8>) -> Result<bool> {
     let count = followed.shape.columns.len();
     let pairs = Columns::expect(new.body, count)?.zip(Columns::expect(older.body, count)?);

@@ -183,11 +183,11 @@ fn sequence_values_are_sent_with_a_commit_or_keepalive() {
     let mut bench = Bench::from(&position("@00000000/00000010"));
     bench.assembler.open(1).unwrap();
     bench.insert("1");
-    bench.assembler.carry(Lsn(0x18), &read(7));
+    bench.assembler.add_sequences(Lsn(0x18), &read(7));
     bench.quiet(0x18);
     bench.insert("2");
     bench.close(0x20).unwrap();
-    bench.assembler.carry(Lsn(0x20), &read(8));
+    bench.assembler.add_sequences(Lsn(0x20), &read(8));
     bench.quiet(0x18);
     bench.quiet(0x28);
     let rows: Vec<_> = bench.batch.rows().map(|row| (row.table.name.as_str(), row.key, row.body.len())).collect();

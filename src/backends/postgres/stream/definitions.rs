@@ -1,4 +1,4 @@
-//! Answers the stream's questions about the source's catalog, on a connection of its own.
+//! Looks up tables, types and sequences in the source's catalog for the stream, on a separate connection.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ use crate::backends::postgres::wire::Lsn;
 use crate::error::{Error, Result};
 use crate::source::Fut;
 
-/// LIMIT: how long to wait for the commit of a schema change. With driftless as a synchronous standby, that commit waits
-/// for driftless.
+/// LIMIT: how long to wait for the commit of a schema change. With driftless as a synchronous standby, that commit
+/// waits for driftless.
 const COMMIT: Duration = Duration::from_secs(10);
-/// LIMIT: pause between two looks at the locks of a table.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// LIMIT: pause between two checks of the locks on a table.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reads the source's catalog for the stream.
 pub(super) struct Catalog {
@@ -97,7 +97,7 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
         if locks.map_err(|error| translate(&error, "ask PostgreSQL for the locks of a table"))? == 0 {
             break;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

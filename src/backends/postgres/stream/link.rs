@@ -33,19 +33,19 @@ struct State {
     full: VecDeque<Vec<u8>>,
     waiting: usize,
     spare: Vec<Vec<u8>>,
-    hungry: bool,
-    holding: bool,
+    tail_is_waiting: bool,
+    receiver_has_frames: bool,
     end: Option<End>,
     ended: bool,
-    deserted: bool,
+    close_requested: bool,
     closed: bool,
-    /// Whether the server could not decode an open transaction, see [`Link::stumble`].
-    stumbled: bool,
+    /// Whether the server could not decode an open transaction, see [`Link::set_decode_failed`].
+    decode_failed: bool,
     /// Why the [`watch`](super::watch) ended the stream.
-    verdict: Option<(Fault, String)>,
+    abort_reason: Option<(Fault, String)>,
     /// The position up to which the server may forget everything.
     released: Lsn,
-    /// The position that a caller waits for.
+    /// The highest position that `Source::head` has returned. Its caller may be waiting for the tail to reach it.
     wanted: Lsn,
     /// The position that the tail has reached.
     reached: Lsn,
@@ -58,7 +58,7 @@ pub(super) struct Link {
     for_tail: Notify,
     for_receiver: Notify,
     for_closed: Notify,
-    for_condemned: Notify,
+    for_aborted: Notify,
 }
 
 impl Link {
@@ -73,8 +73,8 @@ impl Link {
     pub(super) fn offer(&self, buf: &mut Vec<u8>, whole: usize, full: bool) -> bool {
         let mut state = self.state();
         let room = state.full.is_empty() || state.waiting + whole <= WAITING;
-        if !room || !(state.hungry || full) {
-            state.holding = true;
+        if !room || !(state.tail_is_waiting || full) {
+            state.receiver_has_frames = true;
             return false;
         }
         let mut next = state.spare.pop().unwrap_or_else(|| Vec::with_capacity(CHUNK));
@@ -82,8 +82,8 @@ impl Link {
         buf.truncate(whole);
         state.waiting += whole;
         state.full.push_back(std::mem::replace(buf, next));
-        state.holding = false;
-        state.hungry = false;
+        state.receiver_has_frames = false;
+        state.tail_is_waiting = false;
         drop(state);
         self.for_tail.notify_one();
         true
@@ -96,7 +96,7 @@ impl Link {
         if !buf.is_empty() {
             state.full.push_back(buf);
         }
-        state.holding = false;
+        state.receiver_has_frames = false;
         state.end = Some(end);
         state.ended = true;
         drop(state);
@@ -104,25 +104,25 @@ impl Link {
     }
 
     /// Waits until the tail, the source or the watch needs the receiver.
-    pub(super) async fn stirred(&self) {
+    pub(super) async fn receiver_woken(&self) {
         self.for_receiver.notified().await;
     }
 
-    /// Whether the tail is gone.
-    pub(super) fn deserted(&self) -> bool {
-        self.state().deserted
+    /// Whether the receiver must close the connection, because the tail was dropped or the watch has ended the stream.
+    pub(super) fn close_requested(&self) -> bool {
+        self.state().close_requested
     }
 
     /// Whether the tail still takes frames, and the connection may still bring some.
     pub(super) fn is_followed(&self) -> bool {
         let state = self.state();
-        !(state.deserted || state.ended || state.closed)
+        !(state.close_requested || state.ended || state.closed)
     }
 
     /// Whether no frames wait for the tail.
     pub(super) fn is_idle(&self) -> bool {
         let state = self.state();
-        state.full.is_empty() && !state.holding
+        state.full.is_empty() && !state.receiver_has_frames
     }
 
     pub(super) fn released(&self) -> Lsn {
@@ -136,8 +136,8 @@ impl Link {
     }
 
     /// Records that the server failed with an internal error, probably because it cannot decode an open transaction.
-    pub(super) fn stumble(&self) {
-        self.state().stumbled = true;
+    pub(super) fn set_decode_failed(&self) {
+        self.state().decode_failed = true;
     }
 
     /// Records that the connection is gone.
@@ -148,7 +148,7 @@ impl Link {
 
     // The tail's side.
 
-    /// Returns the next whole frames, or why nothing will arrive any more. `None` if nothing has arrived yet.
+    /// Returns the next complete frames, or the reason why the connection ended. `None` if nothing has arrived yet.
     pub(super) fn take(&self) -> Option<Result<Vec<u8>, End>> {
         let mut state = self.state();
         let frames = state.full.pop_front();
@@ -158,11 +158,11 @@ impl Link {
         }
         match &frames {
             Some(frames) => state.waiting = state.waiting.saturating_sub(frames.len()),
-            None => state.hungry = true,
+            None => state.tail_is_waiting = true,
         }
-        let stir = state.holding;
+        let wake = state.receiver_has_frames;
         drop(state);
-        if stir {
+        if wake {
             self.for_receiver.notify_one();
         }
         frames.map(Ok)
@@ -171,17 +171,17 @@ impl Link {
     /// Whether [`Link::take`] will soon return something: frames, or the end of the stream.
     pub(super) fn has_more(&self) -> bool {
         let state = self.state();
-        !state.full.is_empty() || state.holding || state.ended
+        !state.full.is_empty() || state.receiver_has_frames || state.ended
     }
 
     /// Waits until [`Link::take`] may return something new.
-    pub(super) async fn supplied(&self) {
+    pub(super) async fn tail_woken(&self) {
         self.for_tail.notified().await;
     }
 
     /// Takes back a buffer whose frames were processed, for reuse.
     pub(super) fn give_back(&self, mut frames: Vec<u8>) {
-        // A buffer that a large row has grown is not kept.
+        // Free a buffer that has grown for a large row.
         if frames.capacity() <= 2 * CHUNK {
             frames.clear();
             let mut state = self.state();
@@ -202,23 +202,23 @@ impl Link {
     }
 
     /// Records how far the tail has come.
-    pub(super) fn reach(&self, place: Lsn) {
+    pub(super) fn reach(&self, lsn: Lsn) {
         let mut state = self.state();
-        state.reached = state.reached.max(place);
+        state.reached = state.reached.max(lsn);
     }
 
-    /// Records that the tail is gone.
-    pub(super) fn desert(&self) {
-        self.state().deserted = true;
+    /// Asks the receiver to close the connection.
+    pub(super) fn request_close(&self) {
+        self.state().close_requested = true;
         self.for_receiver.notify_one();
     }
 
     // The source's side.
 
-    /// Asks the receiver to query the server's position more often, until the tail reaches `place`.
-    pub(super) fn want(&self, place: Lsn) {
+    /// Asks the receiver to query the server's position more often, until the tail reaches `lsn`.
+    pub(super) fn want(&self, lsn: Lsn) {
         let mut state = self.state();
-        state.wanted = state.wanted.max(place);
+        state.wanted = state.wanted.max(lsn);
         drop(state);
         self.for_receiver.notify_one();
     }
@@ -226,31 +226,31 @@ impl Link {
     // The watch's side.
 
     /// Ends the stream: the receiver closes the connection, and the tail reports the reason.
-    pub(super) fn condemn(&self, fault: Fault, why: &str) {
+    pub(super) fn abort(&self, fault: Fault, why: &str) {
         let mut state = self.state();
-        state.deserted = true;
-        state.verdict.get_or_insert_with(|| (fault, why.to_owned()));
+        state.close_requested = true;
+        state.abort_reason.get_or_insert_with(|| (fault, why.to_owned()));
         drop(state);
         self.for_receiver.notify_one();
-        self.for_condemned.notify_waiters();
+        self.for_aborted.notify_waiters();
     }
 
     /// Waits until the watch ends the stream; returns the reason.
-    pub(super) async fn condemned(&self) -> Error {
+    pub(super) async fn aborted(&self) -> Error {
         loop {
-            let mut notified = std::pin::pin!(self.for_condemned.notified());
+            let mut notified = std::pin::pin!(self.for_aborted.notified());
             notified.as_mut().enable();
-            let verdict = self.state().verdict.clone();
-            if let Some((fault, why)) = verdict {
+            let abort_reason = self.state().abort_reason.clone();
+            if let Some((fault, why)) = abort_reason {
                 return Error::new(fault, why);
             }
             notified.await;
         }
     }
 
-    /// Whether the server could not decode an open transaction, see [`Link::stumble`].
-    pub(super) fn has_stumbled(&self) -> bool {
-        self.state().stumbled
+    /// Whether the server could not decode an open transaction, see [`Link::set_decode_failed`].
+    pub(super) fn decode_failed(&self) -> bool {
+        self.state().decode_failed
     }
 
     /// Waits until the connection is gone.

@@ -15,13 +15,13 @@
 mod assemble;
 mod definitions;
 mod link;
-mod newcomers;
 mod partitions;
 mod receiver;
 mod relations;
 mod sequences;
 mod source;
 mod spool;
+mod table_changes;
 mod tail;
 mod watch;
 

@@ -45,7 +45,7 @@ pub(super) async fn look(client: &Client, tables: &[Shape], known: &mut Option<P
         *known = Some(now);
         return Ok(Vec::new());
     };
-    let mut regrouped = Vec::new();
+    let mut attached = Vec::new();
     for table in tables.iter().filter(|table| table.partition_key.is_some()) {
         let only_in = |all: &Partitions, other: &Partitions| -> Vec<u32> {
             let of_table = all.iter().filter(|(_, root)| **root == table.oid).map(|(partition, _)| *partition);
@@ -70,10 +70,10 @@ pub(super) async fn look(client: &Client, tables: &[Shape], known: &mut Option<P
             }
         }
         if moved {
-            regrouped.push(TableName::new(&table.schema, &table.name));
+            attached.push(TableName::new(&table.schema, &table.name));
         }
     }
-    Ok(regrouped)
+    Ok(attached)
 }
 
 /// Whether a partition held rows before it was attached to its root.
@@ -90,7 +90,7 @@ async fn brought_rows(client: &Client, partition: u32) -> Result<bool> {
              join pg_catalog.pg_inherits i on i.inhrelid = a.relid order by pg_catalog.age(i.xmin) limit 1) link \
          where c.oid = $1";
     let read = async {
-        // The partition was removed meanwhile. The next look finds that.
+        // The partition was removed meanwhile. The next check reports that.
         let Some(row) = client.query_opt(sql, &[&partition]).await? else { return Ok(false) };
         let table = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
         let (holds, readable, made_so): (bool, bool, bool) = (row.try_get(2)?, row.try_get(3)?, row.try_get(4)?);

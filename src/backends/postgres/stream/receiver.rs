@@ -16,7 +16,7 @@ use crate::backends::postgres::wire::frames::{self, Frame, ServerError};
 use crate::backends::postgres::wire::{Lsn, pgoutput};
 use crate::error::{Error, Fault, Result};
 
-/// What a connection must be able to do.
+/// A socket, with or without TLS.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Io for T {}
 
@@ -42,26 +42,26 @@ pub(super) struct Plan {
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: interval of reports about released positions. Ten a second let the server remove old log soon enough.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
-/// LIMIT: how often to ask for the server's position while a caller waits for it. Each question is one short message.
+/// LIMIT: how often to ask for the server's position while a caller waits for it. Each request is one short message.
 const ASK_WANTED: Duration = Duration::from_millis(20);
 /// LIMIT: how often to ask for the server's position while the stream is idle.
 const ASK_IDLE: Duration = Duration::from_millis(500);
-/// LIMIT: the timeout that is assumed for a server that has none.
+/// LIMIT: the timeout that the receiver uses if `wal_sender_timeout` is 0.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// LIMIT: how long to wait for an orderly end of the connection. Only a server that is busy decoding needs longer.
-const GOODBYE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this many reads in quick succession, the receiver pauses before each read, until a read brings less than
-/// [`SCANT`]. Under load the server sends each row in a packet of its own, and one read for each would cost more than
-/// all other work.
-const DENSE: u32 = 64;
+/// [`SMALL_READ`]. Under load the server sends each row in a packet of its own, and one read for each would cost more
+/// than all other work.
+const BURST_READS: u32 = 64;
 /// LIMIT: the pause before a read. It delays a change by no more than this. The runtime's clock has no shorter pause.
-const GRAIN: Duration = Duration::from_millis(1);
-/// LIMIT: if a read after a pause brings less than this, the load is over.
-const SCANT: usize = 8 << 10;
+const READ_PAUSE: Duration = Duration::from_millis(1);
+/// LIMIT: if a read after a pause returns fewer bytes than this, the receiver stops pausing.
+const SMALL_READ: usize = 8 << 10;
 
-/// A read that brings this much has probably left data behind, so the next read needs no pause.
-const PLENTY: usize = 48 << 10;
+/// If a read returns this many bytes, more data is probably waiting, so the receiver skips the next pause.
+const LARGE_READ: usize = 48 << 10;
 
 impl Plan {
     /// Returns the statement that starts the stream. Options:
@@ -96,7 +96,7 @@ impl Plan {
         }
     }
 
-    fn patience(&self) -> Duration {
+    fn silence_timeout(&self) -> Duration {
         2 * if self.timeout.is_zero() { DEFAULT_TIMEOUT } else { self.timeout }
     }
 }
@@ -125,9 +125,9 @@ struct Receiver<T> {
     reported: Lsn,
     /// Whether the server has asked for a status report.
     answer: bool,
-    told: Instant,
-    asked: Instant,
-    heard: Instant,
+    last_report: Instant,
+    last_request: Instant,
+    last_read: Instant,
 }
 
 impl<T: Io> Receiver<T> {
@@ -144,9 +144,9 @@ impl<T: Io> Receiver<T> {
             whole: 0,
             reported: Lsn::INVALID,
             answer: false,
-            told: now,
-            asked: now,
-            heard: now,
+            last_report: now,
+            last_request: now,
+            last_read: now,
         }
     }
 
@@ -168,7 +168,7 @@ impl<T: Io> Receiver<T> {
                     return Ok(());
                 }
             }
-            tokio::time::timeout(self.plan.patience(), self.read())
+            tokio::time::timeout(self.plan.silence_timeout(), self.read())
                 .await
                 .map_err(|_| Error::transient("the server does not answer"))??;
         }
@@ -177,8 +177,8 @@ impl<T: Io> Receiver<T> {
     async fn run(mut self) {
         match self.follow().await {
             Err(end) => self.link.finish(std::mem::take(&mut self.buf), self.whole, end),
-            // The tail is gone, so a failed goodbye does no harm.
-            Ok(()) => drop(tokio::time::timeout(GOODBYE, self.goodbye()).await),
+            // The tail is gone, so an unclean close does no harm.
+            Ok(()) => drop(tokio::time::timeout(CLOSE_TIMEOUT, self.close()).await),
         }
         let Self { io, link, .. } = self;
         drop(io);
@@ -187,35 +187,35 @@ impl<T: Io> Receiver<T> {
 
     async fn follow(&mut self) -> Result<(), End> {
         // Frames may have arrived together with the start of the copy.
-        self.walk()?;
+        self.scan_frames()?;
         let (mut flow, mut more) = (0, false);
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            if self.link.deserted() {
+            if self.link.close_requested() {
                 return Ok(());
             }
             let room = self.make_room();
             let now = Instant::now();
             self.report(now, room).await.map_err(End::Failed)?;
-            if flow == DENSE && room && !more {
-                tokio::time::sleep(GRAIN).await;
+            if flow == BURST_READS && room && !more {
+                tokio::time::sleep(READ_PAUSE).await;
             }
             alarm.as_mut().reset(self.next_alarm(room));
             let link = Arc::clone(&self.link);
             tokio::select! {
                 read = self.read(), if room => {
                     let read = read.map_err(End::Failed)?;
-                    self.walk()?;
-                    more = read >= PLENTY;
+                    self.scan_frames()?;
+                    more = read >= LARGE_READ;
                     flow = match flow {
                         // Little data after a pause: the load is over.
-                        DENSE.. if read < SCANT => 0,
-                        DENSE.. => DENSE,
-                        _ if now.elapsed() < GRAIN => flow + 1,
+                        BURST_READS.. if read < SMALL_READ => 0,
+                        BURST_READS.. => BURST_READS,
+                        _ if now.elapsed() < READ_PAUSE => flow + 1,
                         _ => 0,
                     };
                 }
-                () = link.stirred() => {}
+                () = link.receiver_woken() => {}
                 () = alarm.as_mut() => {}
             }
         }
@@ -233,7 +233,7 @@ impl<T: Io> Receiver<T> {
         if self.whole > 0 {
             return false;
         }
-        // One incomplete frame fills the buffer, so make room for the rest of it. `walk` has checked its length.
+        // One incomplete frame fills the buffer, so make room for the rest of it. `scan_frames` has checked its length.
         let length = frames::length(&self.buf).ok().flatten().unwrap_or(CHUNK);
         self.buf.reserve_exact(length.saturating_sub(self.buf.len()).max(CHUNK));
         true
@@ -243,7 +243,7 @@ impl<T: Io> Receiver<T> {
         match self.io.read_buf(&mut self.buf).await {
             Ok(0) => Err(Error::transient("read the PostgreSQL stream: the server has closed the connection")),
             Ok(read) => {
-                self.heard = Instant::now();
+                self.last_read = Instant::now();
                 Ok(read)
             }
             Err(error) => Err(Error::transient("read the PostgreSQL stream: the connection is lost").because(error)),
@@ -251,7 +251,7 @@ impl<T: Io> Receiver<T> {
     }
 
     /// Examines the frames that are complete by now: positions, requests for an answer, errors.
-    fn walk(&mut self) -> Result<(), End> {
+    fn scan_frames(&mut self) -> Result<(), End> {
         loop {
             let rest = self.buf.get(self.whole..).unwrap_or_default();
             let Some((frame, length)) = frames::next(rest).map_err(End::Failed)? else { break };
@@ -264,7 +264,7 @@ impl<T: Io> Receiver<T> {
                 Frame::Error(body) => {
                     let error = ServerError::parse(body);
                     if self.plan.streaming && error.code == "XX000" {
-                        self.link.stumble();
+                        self.link.set_decode_failed();
                     }
                     return Err(End::Failed(refused(&error).during("read the PostgreSQL stream")));
                 }
@@ -290,19 +290,19 @@ impl<T: Io> Receiver<T> {
     /// Sends the server a status report if one is due: the server has asked for it, a position was released, the
     /// interval has passed, or driftless needs the server's position.
     async fn report(&mut self, now: Instant, reading: bool) -> Result<()> {
-        if reading && now.duration_since(self.heard) > self.plan.patience() {
+        if reading && now.duration_since(self.last_read) > self.plan.silence_timeout() {
             return Err(Error::transient(format!(
                 "read the PostgreSQL stream: the server has been silent for {} s although it was asked to answer",
-                self.plan.patience().as_secs_f32()
+                self.plan.silence_timeout().as_secs_f32()
             )));
         }
         if !reading {
             // While driftless does not read, the server's silence means nothing.
-            self.heard = now;
+            self.last_read = now;
         }
         let durable = self.link.released();
-        let ask = now >= self.next_question();
-        let quiet = now.duration_since(self.told);
+        let ask = now >= self.next_request();
+        let quiet = now.duration_since(self.last_report);
         let moved = durable > self.reported && quiet >= RELEASE_INTERVAL;
         if !(self.answer || ask || moved || quiet >= self.plan.interval()) {
             return Ok(());
@@ -312,27 +312,27 @@ impl<T: Io> Receiver<T> {
         self.send(&frames::status(self.received, durable, clock, ask)).await?;
         self.answer = false;
         self.reported = durable;
-        self.told = now;
+        self.last_report = now;
         if ask {
-            self.asked = now;
+            self.last_request = now;
         }
         Ok(())
     }
 
-    fn next_question(&self) -> Instant {
-        let idle = self.heard.max(self.asked) + ASK_IDLE;
+    fn next_request(&self) -> Instant {
+        let idle = self.last_read.max(self.last_request) + ASK_IDLE;
         match self.link.is_wanted() && self.link.is_idle() {
-            true => idle.min(self.asked + ASK_WANTED),
+            true => idle.min(self.last_request + ASK_WANTED),
             false => idle,
         }
     }
 
     fn next_alarm(&self, reading: bool) -> Instant {
-        let mut at = (self.told + self.plan.interval()).min(self.next_question());
+        let mut at = (self.last_report + self.plan.interval()).min(self.next_request());
         if self.link.released() > self.reported {
-            at = at.min(self.told + RELEASE_INTERVAL);
+            at = at.min(self.last_report + RELEASE_INTERVAL);
         }
-        if reading { at.min(self.heard + self.plan.patience() + Duration::from_millis(1)) } else { at }
+        if reading { at.min(self.last_read + self.plan.silence_timeout() + Duration::from_millis(1)) } else { at }
     }
 
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
@@ -340,22 +340,24 @@ impl<T: Io> Receiver<T> {
             self.io.write_all(bytes).await?;
             self.io.flush().await
         };
-        match tokio::time::timeout(self.plan.patience(), sent).await {
+        match tokio::time::timeout(self.plan.silence_timeout(), sent).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                Err(Error::transient("answer the PostgreSQL server: the connection is lost").because(error))
+                Err(Error::transient("write to the PostgreSQL server: the connection is lost").because(error))
             }
-            Err(_) => Err(Error::transient("answer the PostgreSQL server: it does not read the answer")),
+            Err(_) => {
+                Err(Error::transient("write to the PostgreSQL server: it has stopped reading from the connection"))
+            }
         }
     }
 
     /// Reports the last released position and ends the copy as the protocol demands, so that the slot is free when this
     /// returns.
-    async fn goodbye(&mut self) -> Result<()> {
+    async fn close(&mut self) -> Result<()> {
         self.send(&frames::status(self.received, self.link.released(), frames::EPOCH_MICROS, false)).await?;
         self.send(&frames::COPY_DONE).await?;
-        // Drop frames until the server also ends the copy. `walk` fails at that message.
-        while self.walk().is_ok() {
+        // Drop frames until the server also ends the copy. `scan_frames` fails at that message.
+        while self.scan_frames().is_ok() {
             self.buf.drain(..self.whole);
             self.whole = 0;
             self.buf.reserve(CHUNK);

@@ -33,7 +33,10 @@ fn start_statement_uses_the_highest_version_and_quotes_names() {
 fn status_interval_is_well_below_the_server_timeout() {
     assert!(plan(150_000).interval() < Duration::from_millis(700));
     let unlimited = Plan { timeout: Duration::ZERO, ..plan(150_000) };
-    assert_eq!((unlimited.interval(), unlimited.patience()), (Duration::from_secs(10), Duration::from_secs(120)));
+    assert_eq!(
+        (unlimited.interval(), unlimited.silence_timeout()),
+        (Duration::from_secs(10), Duration::from_secs(120))
+    );
 }
 
 #[test]
@@ -94,7 +97,7 @@ async fn end(link: &Link) -> End {
         match link.take() {
             Some(Err(end)) => return end,
             Some(Ok(_)) => {}
-            None => link.supplied().await,
+            None => link.tail_woken().await,
         }
     }
 }
@@ -173,7 +176,7 @@ async fn earlier_frames_are_delivered_before_an_error() {
                 Some(Err(End::Failed(error))) => break error,
                 Some(Err(End::Oversize { .. })) => panic!("no frame is too large"),
                 Some(Ok(frames)) => taken += frames.len(),
-                None => link.supplied().await,
+                None => link.tail_woken().await,
             }
         };
         assert_eq!((failed.fault(), taken), (fault, data(1, b"change").len()), "{failed}");
@@ -186,7 +189,7 @@ async fn earlier_frames_are_delivered_before_an_error() {
 async fn closed_tail_ends_the_copy_and_reports_the_released_position() {
     let (mut server, link) = begun(Duration::from_secs(60)).await;
     link.release(Lsn(0x42));
-    link.desert();
+    link.request_close();
     let mut last = Vec::new();
     let done = loop {
         let bytes = message(&mut server).await;

@@ -9,8 +9,8 @@
 //! - A table that has lost its key leaves the stream; the others continue.
 //! - A renamed table is a gap. So is a column for which the stream lacks values.
 //!
-//! Changes from a time without a stream are not seen here. At the next start, `Sink::prepare` compares the
-//! destination's tables with the source's.
+//! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
+//! compares the destination's tables with the source's.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::error::{Error, Fault, Result};
 use crate::model::Table;
 use crate::source::Fut;
 
-/// The questions that the stream asks about the source's catalog.
+/// The lookups in the source's catalog that the stream needs.
 pub(super) trait Definitions: Send + Sync {
     /// Returns a table as it is now; `None` if it no longer exists. A caller may drop the future: the next call for
     /// this table continues the same query.
@@ -62,9 +62,10 @@ impl Followed {
         Self { table: shape.table(), serials: sequences::serials(&shape), shape, text }
     }
 
-    /// Returns `tuple` in the form that the table's bodies have. `space` holds the result if a conversion was needed.
+    /// Converts a text row of Teleport's `kv` to binary; returns any other `tuple` unchanged. `space` holds the result
+    /// if a conversion was needed.
     #[inline]
-    pub(super) fn settle<'t>(&self, tuple: Tuple<'t>, space: &'t mut Vec<u8>) -> Result<Tuple<'t>> {
+    pub(super) fn normalize<'t>(&self, tuple: Tuple<'t>, space: &'t mut Vec<u8>) -> Result<Tuple<'t>> {
         let Some(kv) = &self.text else { return Ok(tuple) };
         kv.to_binary(tuple.body, space)?;
         Ok(Tuple { body: space, ..tuple })
@@ -148,7 +149,7 @@ impl Relations {
         for column in relation.columns() {
             columns.push(definition(column, &now, before, definitions).await?);
         }
-        let mut shape = place(now, columns, relation).map_err(named)?;
+        let mut shape = with_columns(now, columns, relation).map_err(named)?;
         (shape.schema, shape.name) = (schema, table);
         let text = if shape.flat_key && !shape.binary { Some(Kv::of(&shape)?) } else { None };
         if text.is_some() {
@@ -197,8 +198,8 @@ async fn name_at_the_sink(
     Ok((known.schema.clone(), known.name.clone()))
 }
 
-/// Fails if the description lacks a column that the source still has, or has it at another place. Possible causes: the
-/// publication leaves the column out, the column was dropped and added again, or two columns have swapped names.
+/// Fails if the description lacks a column that the source still has, or has the column out of order. Possible causes:
+/// the publication leaves the column out, the column was dropped and added again, or two columns have swapped names.
 async fn left_out(before: &Shape, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
     let mut rest = relation.columns();
     let Some(column) = before.columns.iter().find(|column| !rest.any(|now| now.name == column.name)) else {
@@ -241,12 +242,12 @@ fn unfollowable(before: &Shape, relation: &Relation<'_>) -> Result<()> {
     }
 }
 
-/// Whether the server logs the columns that identify an old row.
+/// Whether the table has a replica identity: columns that identify the row of an update or delete.
 fn is_identified(relation: &Relation<'_>) -> bool {
     relation.identity != b'n' && relation.columns().any(|column| column.key)
 }
 
-/// Whether old rows come complete, or with exactly the key columns of `shape`.
+/// Whether the replica identity is FULL, or consists of exactly the key columns of `shape`.
 fn is_keyed_by(shape: &Shape, relation: &Relation<'_>) -> bool {
     let ours = key(shape);
     let logged = || relation.columns().filter(|column| column.key);
@@ -288,14 +289,14 @@ async fn definition(
 }
 
 /// Returns the table's definition at the stream's current position: the catalog's definition, but with `columns`.
-fn place(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -> Result<Shape> {
-    let place = |name: &&str| columns.iter().position(|column| column.name == *name);
-    let places = key(&now).iter().map(place).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
+fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -> Result<Shape> {
+    let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
+    let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
-    let Some(places) = places else {
+    let Some(indexes) = indexes else {
         return Err(Error::position_lost("its key was changed at the source: a resync corrects the copy"));
     };
-    (now.key, now.columns) = (places, columns);
+    (now.key, now.columns) = (indexes, columns);
     Ok(now)
 }
 

@@ -6,8 +6,8 @@
 //! sequences every two seconds, to find values that are in no row. The tail puts new values into the batch right before
 //! the next mark, as rows of the table [`sequence::TABLE`].
 //!
-//! A sequence is set at least [`LEAST`] steps beyond the known value. PostgreSQL does the same on a standby, because a
-//! server may return that many values without logging them.
+//! A sequence is set at least [`MIN_STEPS`] steps beyond the known value. PostgreSQL does the same on a standby,
+//! because a server may return that many values without logging them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,17 +24,17 @@ use crate::backends::postgres::wire::Lsn;
 
 /// LIMIT: interval of readings. Each costs the source four short queries.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// LIMIT: how far ahead the sink's sequence is set: by the number of values that the source draws in this many
-/// intervals, and at least by [`LEAST`].
-const INTERVALS: i64 = 2;
-const LEAST: i64 = 32;
+/// LIMIT: the sink's sequence stays ahead by as many values as the source uses in this many intervals, and by at least
+/// [`MIN_STEPS`].
+const MARGIN_INTERVALS: i64 = 2;
+const MIN_STEPS: i64 = 32;
 /// LIMIT: if a row's value is more than this many steps ahead, it was probably not drawn from the sequence. The next
 /// reading of the sequence decides.
-const FAR: i64 = 1 << 16;
+const MAX_STEPS: i64 = 1 << 16;
 /// Types of the columns that are examined: `int8`, `int2`, `int4`.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
-/// A column that draws from a sequence.
+/// A column whose values come from a sequence.
 pub(super) struct Serial {
     /// Index of the column in bodies.
     pub(super) column: usize,
@@ -70,30 +70,30 @@ fn beyond(value: i64, other: i64, increment: i64) -> i64 {
     if increment < 0 { other.saturating_sub(value) } else { value.saturating_sub(other) }
 }
 
-/// The values of the sink's sequences, including those that go out with the next mark.
+/// The values of the sink's sequences, including those that the tail has not yet put into a batch.
 #[derive(Default)]
-pub(super) struct Ahead {
+pub(super) struct SinkSequences {
     known: hashbrown::HashMap<String, i64, foldhash::fast::RandomState>,
-    news: BTreeMap<String, i64>,
+    pending: BTreeMap<String, i64>,
 }
 
-impl Ahead {
+impl SinkSequences {
     /// Processes the value that an inserted row has drawn from a sequence.
     #[inline]
     pub(super) fn drawn(&mut self, serial: &Serial, value: i64) {
         if let Some(&known) = self.known.get(&serial.name) {
             let steps = beyond(value, known, serial.increment);
-            if steps <= 0 || steps / serial.increment.saturating_abs().max(1) > FAR {
+            if steps <= 0 || steps / serial.increment.saturating_abs().max(1) > MAX_STEPS {
                 return;
             }
         }
         let (min, max) = serial.bounds;
-        let ahead = value.saturating_add(serial.increment.saturating_mul(LEAST)).clamp(min, max.max(min));
+        let ahead = value.saturating_add(serial.increment.saturating_mul(MIN_STEPS)).clamp(min, max.max(min));
         self.set(&serial.name, ahead);
     }
 
-    /// Processes a reading of the sequences. `covers`: the reading is newer than every row so far, so it counts even if
-    /// its value is lower.
+    /// Processes a reading of the sequences. If `covers` is set, the reading is newer than every row so far, and may
+    /// also lower a value.
     pub(super) fn read(&mut self, values: &[Read], covers: bool) {
         for read in values {
             let known = self.known.get(&read.name).copied();
@@ -105,13 +105,13 @@ impl Ahead {
 
     fn set(&mut self, name: &str, ahead: i64) {
         if self.known.insert(name.to_owned(), ahead) != Some(ahead) {
-            self.news.insert(name.to_owned(), ahead);
+            self.pending.insert(name.to_owned(), ahead);
         }
     }
 
-    /// Takes the values that go to the sink with the next mark.
-    pub(super) fn news(&mut self) -> BTreeMap<String, i64> {
-        std::mem::take(&mut self.news)
+    /// Takes the values that have changed since the last call.
+    pub(super) fn take_pending(&mut self) -> BTreeMap<String, i64> {
+        std::mem::take(&mut self.pending)
     }
 }
 
@@ -128,9 +128,9 @@ type All = (Lsn, Vec<Read>);
 
 /// The newest reading, until the tail takes it.
 #[derive(Clone, Default)]
-pub(super) struct Reading(Arc<Mutex<Option<All>>>);
+pub(super) struct LatestReading(Arc<Mutex<Option<All>>>);
 
-impl Reading {
+impl LatestReading {
     /// Takes the newest reading, if there is a new one.
     pub(super) fn take(&self) -> Option<All> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -138,15 +138,15 @@ impl Reading {
 }
 
 /// Starts the task that reads the sequences until it is aborted.
-pub(super) fn read_on(definitions: Arc<dyn Definitions>, reading: Reading) -> JoinHandle<()> {
+pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestReading) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let (mut drawn, mut told, mut failing) = (Drawn::default(), BTreeSet::new(), false);
+        let (mut drawn, mut warned, mut failing) = (LastValues::default(), BTreeSet::new(), false);
         loop {
             match definitions.sequences().await {
                 Ok((at, found)) => {
                     let values = found.values.iter().filter_map(|value| drawn.ahead(value)).collect();
                     *reading.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((at, values));
-                    for sequence in found.refused.into_iter().filter(|name| told.insert(name.clone())) {
+                    for sequence in found.refused.into_iter().filter(|name| warned.insert(name.clone())) {
                         tracing::warn!(
                             "the role may not read sequence {sequence}, so the destination would repeat its values \
                              after a failover; run: grant select on sequence {sequence} to <role>"
@@ -167,9 +167,9 @@ pub(super) fn read_on(definitions: Arc<dyn Definitions>, reading: Reading) -> Jo
 
 /// The last reading of each sequence, by name.
 #[derive(Default)]
-struct Drawn(HashMap<String, i64>);
+struct LastValues(HashMap<String, i64>);
 
-impl Drawn {
+impl LastValues {
     /// Returns the value to which the sink's sequence is set after the reading `value`. `None` if no value was ever
     /// drawn: both sides are then at the start.
     fn ahead(&mut self, value: &SequenceValue) -> Option<Read> {
@@ -178,8 +178,10 @@ impl Drawn {
         }
         let name = name::text(&value.schema, &value.name);
         let before = self.0.insert(name.clone(), value.last_value).unwrap_or(value.last_value);
-        let (least, much) =
-            (value.increment.saturating_mul(LEAST), value.last_value.saturating_sub(before).saturating_mul(INTERVALS));
+        let (least, much) = (
+            value.increment.saturating_mul(MIN_STEPS),
+            value.last_value.saturating_sub(before).saturating_mul(MARGIN_INTERVALS),
+        );
         let margin = if value.increment < 0 { least.min(much) } else { least.max(much) };
         let ahead = value.last_value.saturating_add(margin).clamp(value.min, value.max.max(value.min));
         Some(Read { name, ahead, increment: value.increment })
@@ -197,7 +199,7 @@ mod tests {
 
     #[test]
     fn sequence_reading_is_set_ahead_of_expected_draws() {
-        let mut drawn = Drawn::default();
+        let mut drawn = LastValues::default();
         let mut ahead = |last, increment, called| drawn.ahead(&value(last, increment, called)).map(|read| read.ahead);
         assert_eq!(ahead(1, 1, false), None, "no value was drawn");
         assert_eq!(ahead(1, 1, true), Some(33), "at least as many as a server reserves");
@@ -211,20 +213,20 @@ mod tests {
     fn sequence_follows_drawn_values_but_not_manual_ones() {
         let serial = Serial { column: 0, name: "s".into(), increment: 1, bounds: (1, i64::from(i32::MAX)) };
         let read = |ahead| [Read { name: "s".into(), ahead, increment: 1 }];
-        let mut sink = Ahead::default();
-        let news = |sink: &mut Ahead| sink.news().into_values().next();
+        let mut sink = SinkSequences::default();
+        let pending = |sink: &mut SinkSequences| sink.take_pending().into_values().next();
         sink.read(&read(10), true);
-        assert_eq!(news(&mut sink), Some(10));
+        assert_eq!(pending(&mut sink), Some(10));
         sink.drawn(&serial, 10);
-        assert_eq!(news(&mut sink), None, "the sequence is already ahead of this row");
+        assert_eq!(pending(&mut sink), None, "the sequence is already ahead of this row");
         sink.drawn(&serial, 11);
         sink.drawn(&serial, 12);
-        assert_eq!(news(&mut sink), Some(43), "many rows cause one update");
+        assert_eq!(pending(&mut sink), Some(43), "many rows cause one update");
         sink.drawn(&serial, i64::from(i32::MAX));
         sink.read(&read(40), false);
-        assert_eq!(news(&mut sink), None, "a value set by hand does not count, nor does an outdated reading");
+        assert_eq!(pending(&mut sink), None, "a value set by hand does not count, nor does an outdated reading");
         sink.read(&read(40), true);
-        assert_eq!(news(&mut sink), Some(40), "this reading is newer than all rows");
+        assert_eq!(pending(&mut sink), Some(40), "this reading is newer than all rows");
     }
 
     #[test]

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use super::definitions::Catalog;
-use super::newcomers::{self, Tables};
 use super::partitions;
 use super::receiver::{self, Plan};
+use super::table_changes::{self, Tables};
 use super::tail::{PostgresTail, Setup};
 use super::watch::{Watch, lock};
 use crate::backends::postgres::admin::head::{self, Ended, Identity};
@@ -31,8 +31,8 @@ use crate::source::{Fut, Source, Tail};
 const LAST_STREAM: Duration = Duration::from_secs(5);
 /// LIMIT: one change may take a quarter of `memory`, as documented.
 const CHANGE_SHARE: usize = 4;
-/// LIMIT: the least and the greatest frame size limit, whatever `memory` is. Rows up to 1 MiB are common, and
-/// PostgreSQL accepts no row above 1 GiB.
+/// LIMIT: lower and upper bound for the size limit of one change, whatever `memory` is. Rows up to 1 MiB are common,
+/// and PostgreSQL accepts no row above 1 GiB.
 const FRAME: (usize, usize) = (1 << 20, 1 << 30);
 
 /// A PostgreSQL source. It has one tail at a time, because a slot has one reader.
@@ -100,15 +100,15 @@ impl PostgresSource {
 
     async fn make_pin(&self, again: bool) -> Result<Checkpoint> {
         let client = self.endpoint.session(&Session::ADMIN).await?;
-        self.relieve(&client).await?;
+        self.withdraw_keyless(&client).await?;
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
         // Read the partitions before the pin, so that later changes are noticed.
         let partitions = partitions::read(&client, &found.tables).await?;
         let mut tables: Tables = if again && self.options.layout == Layout::Raw {
             let publication = (&*self.options.publication(), self.options.manage_publication);
-            newcomers::pinnable(&client, publication, &found).await?
+            table_changes::pinnable(&client, publication, &found).await?
         } else {
-            newcomers::names(&found.all()?)
+            table_changes::names(&found.all()?)
         };
         let names: Vec<TableName> = tables.keys().cloned().collect();
         drop(client);
@@ -129,14 +129,14 @@ impl PostgresSource {
         let name = self.options.slot();
         let mut conn = self.feed.replication().await?;
         let client = self.feed.session(&Session::ADMIN).await?;
-        self.relieve(&client).await?;
+        self.withdraw_keyless(&client).await?;
         let scope = Scope::of(&self.options)?;
         let found = catalog::find(&client, &scope, Need::Tail).await?;
         self.watch.admit(&client, &found).await?;
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
             Layout::Raw => found.tables,
-            Layout::Teleport => found.all().map_err(Error::by_the_other_side)?,
+            Layout::Teleport => found.all().map_err(Error::blame_server)?,
         };
         let identity = self.identify(&mut conn).await?;
         let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
@@ -187,18 +187,18 @@ impl PostgresSource {
         })
     }
 
-    async fn relieve(&self, client: &Client) -> Result<()> {
-        publication::relieve(client, &self.options.publication(), self.options.manage_publication).await
+    async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
+        publication::withdraw_keyless(client, &self.options.publication(), self.options.manage_publication).await
     }
 
-    /// Whether a stream from `start` may bring transactions that have not ended.
+    /// Whether a stream from `start` may let the server send transactions before they commit (`streaming`).
     ///
     /// If a transaction altered a table in a subtransaction and rolled that subtransaction back, the server can decode
     /// the transaction only after its end. Before that, the server fails with an internal error. `flushed` is the end
     /// of the server's log.
     fn may_stream(&self, start: Lsn, flushed: Lsn) -> bool {
         let mut until = lock(&self.whole_until);
-        if self.watch.link().is_some_and(|last| last.has_stumbled()) {
+        if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
                 stream = self.options.stream,
                 "the source's server cannot decode a transaction before it ends, so driftless waits for the end of each, \

@@ -23,7 +23,7 @@ pub(super) const BLOCK: usize = 128 << 10;
 /// Bytes before each message: its length and its xid.
 const RECORD: usize = 8;
 
-/// A block on its way to or from the disk.
+/// A write or read of one block, in progress.
 type Work = JoinHandle<io::Result<(Arc<File>, Vec<u8>)>>;
 
 /// The changes of one streamed transaction.

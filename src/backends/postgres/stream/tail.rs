@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::assemble::Assembler;
 use super::link::{End, Link};
 use super::relations::{Definitions, Relations};
-use super::sequences::{Reading, read_on};
+use super::sequences::{LatestReading, spawn_reader};
 use super::spool::{BLOCK, Playback, Spool};
 use crate::backends::postgres::wire::frames::{self, Frame};
 use crate::backends::postgres::wire::pgoutput::{self, Message};
@@ -28,7 +28,7 @@ use crate::source::{Fut, Tail};
 
 /// LIMIT: interval of batches that only say "nothing happened up to here", when no caller waits for them.
 const EMPTY_INTERVAL: Duration = Duration::from_millis(200);
-/// LIMIT: how long to wait for the receiver when it is about to hand over frames.
+/// LIMIT: how long the tail delays a batch if the receiver is about to deliver more frames.
 const HANDOVER: Duration = Duration::from_millis(2);
 /// Estimated bytes that a batch needs for each change, besides the change's key and body.
 const CHANGE_COST: usize = 64;
@@ -71,7 +71,7 @@ pub(super) struct PostgresTail {
     end: Option<Error>,
     last_empty: Option<Instant>,
     /// The newest values of sequences, and the task that reads them.
-    sequences: Reading,
+    sequences: LatestReading,
     reader: Option<JoinHandle<()>>,
 }
 
@@ -79,10 +79,10 @@ pub(super) struct PostgresTail {
 enum Pause {
     /// The batch is full. The current change belongs in the next one.
     Full,
-    /// The batch ends with a transaction and is more than half full.
+    /// A transaction has just ended, and the batch is more than half full.
     Enough,
     /// There are no more frames.
-    Dry,
+    NoFrames,
     /// The current message describes a table.
     Description,
     /// The spool of this transaction should write to the disk.
@@ -94,8 +94,8 @@ enum Pause {
 impl PostgresTail {
     pub(super) fn new(setup: Setup) -> Result<Self> {
         let Setup { link, partition, from, pool, definitions, with_sequences, state_dir } = setup;
-        let sequences = Reading::default();
-        let reader = with_sequences.then(|| read_on(Arc::clone(&definitions), sequences.clone()));
+        let sequences = LatestReading::default();
+        let reader = with_sequences.then(|| spawn_reader(Arc::clone(&definitions), sequences.clone()));
         Ok(Self {
             link,
             assembler: Assembler::new(partition.clone(), &from)?,
@@ -122,11 +122,11 @@ impl PostgresTail {
         loop {
             // Return the changes from before an error first, then the error.
             if let Some(error) = self.end.take() {
-                if !self.has_news() {
+                if !self.has_progress() {
                     return Err(error);
                 }
                 self.end = Some(error);
-                return Ok(self.hand_on());
+                return Ok(self.take_batch());
             }
             match self.step().await {
                 Ok(Some(batch)) => return Ok(batch),
@@ -147,7 +147,7 @@ impl PostgresTail {
             self.batch = Some(batch);
         }
         if let Some((at, values)) = self.sequences.take() {
-            self.assembler.carry(at, &values);
+            self.assembler.add_sequences(at, &values);
         }
         // `play` and `work` borrow all of `self`. So take out the field that they read, and put it back before
         // returning an error.
@@ -165,8 +165,8 @@ impl PostgresTail {
             }
         };
         match pause? {
-            Pause::Full | Pause::Enough => return Ok(Some(self.hand_on())),
-            Pause::Dry => {
+            Pause::Full | Pause::Enough => return Ok(Some(self.take_batch())),
+            Pause::NoFrames => {
                 if let Some((playback, end)) = &mut self.playback {
                     let end = *end;
                     if !playback.refill().await? {
@@ -208,17 +208,17 @@ impl PostgresTail {
             Some(Ok(frames)) => self.frames = frames,
             Some(Err(End::Failed(error))) => return Err(error),
             Some(Err(End::Oversize { head, size })) => return Err(self.oversize(&head, size)),
-            None if !self.has_news() => {
+            None if !self.has_progress() => {
                 // Return the empty batch to the pool, where another task may need it.
                 self.batch = None;
-                self.link.supplied().await;
+                self.link.tail_woken().await;
             }
             // The rest of a transaction is on its way: the server sends it as fast as it can.
-            None if self.batch.as_ref().is_some_and(Batch::is_open) => self.link.supplied().await,
+            None if self.batch.as_ref().is_some_and(Batch::is_open) => self.link.tail_woken().await,
             None if self.batch.as_ref().is_some_and(|batch| !batch.is_empty()) => {
                 let coming = self.link.has_more();
-                if !coming || tokio::time::timeout(HANDOVER, self.link.supplied()).await.is_err() {
-                    return Ok(Some(self.hand_on()));
+                if !coming || tokio::time::timeout(HANDOVER, self.link.tail_woken()).await.is_err() {
+                    return Ok(Some(self.take_batch()));
                 }
             }
             None => {
@@ -226,10 +226,10 @@ impl PostgresTail {
                 let due = self.last_empty.map_or(now, |last| last + EMPTY_INTERVAL);
                 if due <= now || self.link.is_wanted() {
                     self.last_empty = Some(now);
-                    return Ok(Some(self.hand_on()));
+                    return Ok(Some(self.take_batch()));
                 }
                 tokio::select! {
-                    () = self.link.supplied() => {}
+                    () = self.link.tail_woken() => {}
                     () = tokio::time::sleep_until(due) => {}
                 }
             }
@@ -238,12 +238,12 @@ impl PostgresTail {
     }
 
     /// Whether the batch holds changes or marks.
-    fn has_news(&self) -> bool {
+    fn has_progress(&self) -> bool {
         self.batch.as_ref().is_some_and(|batch| !batch.is_empty() || !batch.marks().is_empty())
     }
 
-    fn hand_on(&mut self) -> Batch {
-        self.link.reach(self.assembler.place());
+    fn take_batch(&mut self) -> Batch {
+        self.link.reach(self.assembler.lsn());
         self.batch.take().expect("the tail must hold a batch before it returns one")
     }
 
@@ -252,7 +252,7 @@ impl PostgresTail {
         loop {
             let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())? else {
                 self.read = frames.len();
-                return Ok(Pause::Dry);
+                return Ok(Pause::NoFrames);
             };
             let pause = match frame {
                 Frame::Data { message, .. } => self.message(message)?,
@@ -361,7 +361,7 @@ impl PostgresTail {
                 Some(pause) => return Ok(pause),
             }
         }
-        Ok(Pause::Dry)
+        Ok(Pause::NoFrames)
     }
 
     /// Processes the current description of a table, then moves past it.
@@ -404,7 +404,7 @@ impl Tail for PostgresTail {
             tokio::select! {
                 biased;
                 // Checked first, so that the watch can end the stream even while no batch is free.
-                error = link.condemned() => Err(error),
+                error = link.aborted() => Err(error),
                 batch = self.advance() => batch,
             }
         })
@@ -412,8 +412,8 @@ impl Tail for PostgresTail {
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         Box::pin(async move {
-            if let Some(place) = Lsn::of(upto.get(&self.partition))? {
-                self.link.release(place);
+            if let Some(lsn) = Lsn::of(upto.get(&self.partition))? {
+                self.link.release(lsn);
             }
             Ok(())
         })
@@ -422,7 +422,7 @@ impl Tail for PostgresTail {
 
 impl Drop for PostgresTail {
     fn drop(&mut self) {
-        self.link.desert();
+        self.link.request_close();
         if let Some(reader) = self.reader.take() {
             reader.abort();
         }

@@ -25,8 +25,8 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::link::Link;
-use super::newcomers::{self, News, Tables};
 use super::partitions::{self, Partitions};
+use super::table_changes::{self, Differences, Tables};
 use crate::backends::postgres::admin::slot::{self, Retention, SlotState};
 use crate::backends::postgres::admin::{pin, publication};
 use crate::backends::postgres::catalog::{self, Found, Need, Scope};
@@ -39,24 +39,24 @@ use crate::telemetry::names;
 /// LIMIT: how often the task checks the slot, with one short query. At 1 GB/s of log, the slot can exceed its limit by
 /// 10 GB.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// LIMIT: how soon the task notices that its session has ended; a server that shuts down waits that long. The check
-/// sends nothing to the server.
-const GLANCE: Duration = Duration::from_millis(500);
-/// LIMIT: every third look also reads the catalog, so a new table is noticed within a minute.
-const LOOKS_PER_CENSUS: u32 = 3;
-/// LIMIT: the publication is checked once in this many glances, so every two seconds, with two queries.
-const GLANCES_PER_QUESTION: u32 = 4;
+/// LIMIT: how often the task checks whether its session has ended. This delays a shutdown of the server by at most this
+/// long. The check sends nothing to the server.
+const TICK: Duration = Duration::from_millis(500);
+/// LIMIT: every third check of the slot also reads the catalog, so a new table is noticed within a minute.
+const ROUNDS_PER_TABLE_CHECK: u32 = 3;
+/// LIMIT: the task checks the publication every fourth [`TICK`], so every two seconds. Each check costs two queries.
+const TICKS_PER_PUBLICATION_CHECK: u32 = 4;
 /// LIMIT: how long to wait for open transactions to end, before the stream stops for the pin of a new table. If they
 /// take longer, the stream continues without that table. During this wait the task does not check the slot.
-const QUICK: Duration = INTERVAL;
+const PIN_WAIT: Duration = INTERVAL;
 /// LIMIT: how many times to try to drop the slot, and the pause between two tries. The server refuses while our own
 /// connection uses the slot, normally for less than a second. If the server does not notice that the connection has
-/// ended, it frees the slot after its wal_sender_timeout, and a later look drops the slot.
-const FREE: (u32, Duration) = (20, Duration::from_millis(500));
+/// ended, it frees the slot after its wal_sender_timeout, and a later check drops the slot.
+const DROP_RETRIES: (u32, Duration) = (20, Duration::from_millis(500));
 /// All values of `wal_status`.
 const WAL_STATUS: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
-/// What to do after a look at the slot.
+/// What to do after a check of the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -65,27 +65,27 @@ enum Step {
 }
 
 impl Step {
-    /// Decides what to do. Warns each time the slot passes half of the limit, and gives up at the limit. `eased`: the
+    /// Decides what to do. Warns each time the slot passes half of the limit, and gives up at the limit. `doubled`: the
     /// limit is doubled at the moment, and the slot is below that.
-    fn of(before: Retention, now: Retention, eased: bool) -> Self {
+    fn of(before: Retention, now: Retention, doubled: bool) -> Self {
         match (before, now) {
-            (_, Retention::Full) if !eased => Self::GiveUp,
+            (_, Retention::Full) if !doubled => Self::GiveUp,
             (Retention::Fine, Retention::Alarm | Retention::Full) => Self::Warn,
             _ => Self::Nothing,
         }
     }
 }
 
-/// What the last look at the slot found.
+/// The state of the slot at the last check.
 struct Seen {
     retention: Retention,
     confirmed: Option<Lsn>,
 }
 
 impl Seen {
-    /// Whether the slot may hold up to twice the limit, because a journal takes the changes. If the last look found the
-    /// slot at its limit, the slot's position must have advanced since then.
-    fn eases(&self, state: &SlotState, limit: u64) -> bool {
+    /// Whether the slot may hold up to twice the limit, because a journal takes the changes. If the last check found
+    /// the slot at its limit, the slot's position must have advanced since then.
+    fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
         let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
         begins && state.retained.is_none_or(|retained| retained < limit.saturating_mul(2))
     }
@@ -104,7 +104,7 @@ struct Shared {
     link: Mutex<Option<Arc<Link>>>,
     /// The tables of the last pin, and their partitions.
     known: tokio::sync::Mutex<(Option<Tables>, Option<Partitions>)>,
-    /// The pin of a new table waits until all transactions with lower numbers than this have ended.
+    /// The pin of a new table waits until all transactions with an ID below this have ended.
     awaited: Mutex<Option<i64>>,
     /// A problem that an operator must solve.
     concern: Mutex<Option<String>>,
@@ -129,7 +129,7 @@ impl Watch {
     pub(super) fn start(&self) {
         let mut task = lock(&self.task);
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            *task = Some(tokio::spawn(look_on(Arc::clone(&self.shared))));
+            *task = Some(tokio::spawn(run(Arc::clone(&self.shared))));
         }
     }
 
@@ -143,8 +143,8 @@ impl Watch {
         self.start();
     }
 
-    /// Records the tables and partitions of a pin, and starts the task. `beside`: an earlier stream still runs. If it
-    /// lacks tables that this pin added, the next look at the tables ends it.
+    /// Records the tables and partitions of a pin, and starts the task. `beside` says that an earlier stream still
+    /// runs. If that stream lacks tables that this pin added, the next check of the tables ends it.
     pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, beside: bool) {
         let mut known = self.shared.known.lock().await;
         if !beside || known.0.is_none() {
@@ -157,9 +157,9 @@ impl Watch {
     /// Fails if a stream that is opened now would lack changes or tables, or if one of its tables can no longer be
     /// replicated.
     pub(super) async fn admit(&self, client: &Client, found: &Found) -> Result<()> {
-        let news = self.shared.census(client, found).await?;
-        newcomers::refuse(&news.lost)?;
-        news.gap().map_or(Ok(()), |why| Err(Error::position_lost(why)))
+        let diff = self.shared.compare_tables(client, found).await?;
+        table_changes::refuse(&diff.lost)?;
+        diff.gap().map_or(Ok(()), |why| Err(Error::position_lost(why)))
     }
 
     /// Returns the problem that an operator must solve, if there is one.
@@ -168,7 +168,7 @@ impl Watch {
     }
 
     pub(super) fn strained(&self) -> bool {
-        // ORDERING: Relaxed, a flag that guards no other memory; being late by one look is harmless.
+        // ORDERING: Relaxed, a flag that guards no other memory; being late by one check is harmless.
         self.shared.strained.load(Ordering::Relaxed)
     }
 }
@@ -181,15 +181,15 @@ impl Drop for Watch {
     }
 }
 
-async fn look_on(shared: Arc<Shared>) {
+async fn run(shared: Arc<Shared>) {
     let (mut held, mut failing, mut published) = (None, false, None);
     let mut before = Seen { retention: Retention::Fine, confirmed: None };
-    for look in 0_u32.. {
-        match shared.look(&mut held, &mut before, look % LOOKS_PER_CENSUS == 0).await {
+    for round in 0_u32.. {
+        match shared.check(&mut held, &mut before, round % ROUNDS_PER_TABLE_CHECK == 0).await {
             Ok(()) => failing = false,
             Err(error) => {
-                // Close the session, so that the next look opens a new one. Keep a session that has already ended:
-                // `rest` notices that and returns early.
+                // Close the session, so that the next check opens a new one. Keep a session that has already ended:
+                // `wait_for_next_check` notices that and returns early.
                 held = held.filter(Client::is_closed);
                 // While a stream is open the server cannot be starting, so this refusal means that it is shutting down.
                 if error.code() == Some(SqlState::CANNOT_CONNECT_NOW.code()) {
@@ -206,31 +206,31 @@ async fn look_on(shared: Arc<Shared>) {
                 }
             }
         }
-        rest(&shared, &mut held, &mut published).await;
+        wait_for_next_check(&shared, &mut held, &mut published).await;
     }
 }
 
-/// Waits until the next look is due. Returns early if the session has ended: a server that shuts down first ends all
-/// sessions, and then waits for the stream. Meanwhile this function watches the publication; `published` is the last
-/// version that it saw.
-async fn rest(shared: &Shared, held: &mut Option<Client>, published: &mut Option<String>) {
+/// Waits until the next check of the slot is due. Returns early if the session has ended: a server that shuts down
+/// first ends all sessions, and then waits for the stream. Meanwhile this function watches the publication; `published`
+/// is the last version that it saw.
+async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, published: &mut Option<String>) {
     let next = tokio::time::Instant::now() + INTERVAL;
-    for glance in 1.. {
-        tokio::time::sleep(GLANCE).await;
+    for tick in 1.. {
+        tokio::time::sleep(TICK).await;
         if held.take_if(|client| client.is_closed()).is_some() || tokio::time::Instant::now() >= next {
             return;
         }
-        if let Some(client) = held.as_ref().filter(|_| glance % GLANCES_PER_QUESTION == 0)
-            && let Err(error) = shared.question(client, published).await
+        if let Some(client) = held.as_ref().filter(|_| tick % TICKS_PER_PUBLICATION_CHECK == 0)
+            && let Err(error) = shared.check_publication(client, published).await
         {
-            // The next look meets the same error, and reports it.
+            // The next check of the slot gets the same error, and reports it.
             tracing::debug!(stream = shared.options.stream, %error, "could not check the publication");
         }
     }
 }
 
 impl Shared {
-    async fn look(&self, held: &mut Option<Client>, before: &mut Seen, census: bool) -> Result<()> {
+    async fn check(&self, held: &mut Option<Client>, before: &mut Seen, with_tables: bool) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
             *held = Some(self.feed.session(&Session::ADMIN).await?);
         }
@@ -238,20 +238,20 @@ impl Shared {
             return Err(Error::bug("a session is missing right after it was opened"));
         };
         let state = slot::inspect(client, &self.options.slot()).await?.unwrap_or_default();
-        self.show(&state);
+        self.set_gauges(&state);
         let retained = state.retained.unwrap_or(0);
         let limit = self.options.max_retained;
         let now = Retention::of(retained, limit);
         // ORDERING: Relaxed, see `Watch::strained`.
         self.strained.store(now != Retention::Fine, Ordering::Relaxed);
         let held_back = state.is_held_back(limit);
-        let eased =
-            (held_back && retained < limit.saturating_mul(2)) || (self.options.relieved && before.eases(&state, limit));
-        let step = Step::of(before.retention, now, eased);
+        let doubled = (held_back && retained < limit.saturating_mul(2))
+            || (self.options.relieved && before.doubles_limit(&state, limit));
+        let step = Step::of(before.retention, now, doubled);
         *before = Seen { retention: now, confirmed: state.confirmed };
         match step {
             Step::Nothing => {}
-            Step::Warn if held_back => self.name_holders(client, retained).await,
+            Step::Warn if held_back => self.log_open_transactions(client, retained).await,
             Step::Warn => tracing::warn!(
                 stream = self.options.stream,
                 retained_mib = retained >> 20,
@@ -260,39 +260,39 @@ impl Shared {
             ),
             Step::GiveUp => return self.give_up(client, retained).await,
         }
-        if census { self.look_at_tables(client).await } else { Ok(()) }
+        if with_tables { self.check_tables(client).await } else { Ok(()) }
     }
 
     /// Unpublishes tables that have lost their key. If the publication was altered since the last call, also looks for
     /// tables whose changes the stream lacks.
-    async fn question(&self, client: &Client, published: &mut Option<String>) -> Result<()> {
+    async fn check_publication(&self, client: &Client, published: &mut Option<String>) -> Result<()> {
         let publication = self.options.publication();
-        publication::relieve(client, &publication, self.options.manage_publication).await?;
+        publication::withdraw_keyless(client, &publication, self.options.manage_publication).await?;
         let now = Some(publication::version(client, &publication).await?);
         let before = std::mem::replace(published, now);
-        if before == *published { Ok(()) } else { self.look_at_tables(client).await }
+        if before == *published { Ok(()) } else { self.check_tables(client).await }
     }
 
-    async fn look_at_tables(&self, client: &Client) -> Result<()> {
+    async fn check_tables(&self, client: &Client) -> Result<()> {
         // Get the link before reading the catalog. A tail that is opened later is checked by `admit`, and must not be
         // ended here.
         let link = lock(&self.link).clone();
         let found = match catalog::find(client, &self.scope, Need::Tail).await {
             // The followed tables no longer exist. Report that, because the stream looks like that of a quiet source.
             Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-                self.worry(Some(error.to_string()));
+                self.set_concern(Some(error.to_string()));
                 return Ok(());
             }
             found => found?,
         };
-        if let (Some(why), Some(link)) = (self.census(client, &found).await?.gap(), link) {
-            link.condemn(Fault::PositionLost, &why);
+        if let (Some(why), Some(link)) = (self.compare_tables(client, &found).await?.gap(), link) {
+            link.abort(Fault::PositionLost, &why);
         }
         Ok(())
     }
 
     /// Logs the open transactions that make the server keep log which driftless has already read.
-    async fn name_holders(&self, client: &Client, retained: u64) {
+    async fn log_open_transactions(&self, client: &Client, retained: u64) {
         let open = pin::open_transactions(client).await.unwrap_or_default().join(", ");
         tracing::warn!(
             stream = self.options.stream,
@@ -304,7 +304,7 @@ impl Shared {
         );
     }
 
-    fn show(&self, state: &SlotState) {
+    fn set_gauges(&self, state: &SlotState) {
         let stream = &self.options.stream;
         gauge!(names::RETAINED, "stream" => stream.clone()).set(state.retained.unwrap_or(0) as f64);
         gauge!(names::RETAINED_SAFE, "stream" => stream.clone()).set(state.safe.map_or(f64::NAN, |bytes| bytes as f64));
@@ -337,20 +337,20 @@ impl Shared {
         );
         let link = lock(&self.link).clone();
         if let Some(link) = &link {
-            link.desert();
+            link.request_close();
         }
         let mut dropped = Ok(false);
-        for _ in 0..FREE.0 {
+        for _ in 0..DROP_RETRIES.0 {
             dropped = slot::drop(client, &slot).await;
             match &dropped {
                 Err(error) if error.fault() == Fault::Transient && !client.is_closed() => {
-                    tokio::time::sleep(FREE.1).await;
+                    tokio::time::sleep(DROP_RETRIES.1).await;
                 }
                 _ => break,
             }
         }
         if let Err(error) = dropped {
-            // The stream has already ended and must begin again. The next look tries again to drop the slot.
+            // The stream has already ended and must begin again. The next check tries again to drop the slot.
             self.end(Fault::Transient, &error.to_string());
             return Err(error);
         }
@@ -362,48 +362,48 @@ impl Shared {
                  back, a resync corrects the copy"
             ),
         );
-        self.show(&SlotState::default());
+        self.set_gauges(&SlotState::default());
         Ok(())
     }
 
     fn end(&self, fault: Fault, why: &str) {
         let link = lock(&self.link).clone();
         if let Some(link) = link {
-            link.condemn(fault, why);
+            link.abort(fault, why);
         }
     }
 
     /// Looks for tables whose changes the stream lacks, wholly or in part, and reports those for which an operator must
     /// act.
-    async fn census(&self, client: &Client, found: &Found) -> Result<News> {
+    async fn compare_tables(&self, client: &Client, found: &Found) -> Result<Differences> {
         let (publication, manage) = (self.options.publication(), self.options.manage_publication);
         let mut known = self.known.lock().await;
         let (tables, partitions) = &mut *known;
         if self.scope == Scope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
-            tables.get_or_insert_with(|| newcomers::names(&found.tables));
+            tables.get_or_insert_with(|| table_changes::names(&found.tables));
         }
-        let mut news = newcomers::look(client, (&publication, manage), found, tables).await?;
+        let mut diff = table_changes::look(client, (&publication, manage), found, tables).await?;
         let mut followed = found.tables.clone();
         followed.retain(|table| tables.iter().flatten().any(|(_, known)| known.oid == table.oid));
-        news.regrouped = partitions::look(client, &followed, partitions).await?;
+        diff.attached = partitions::look(client, &followed, partitions).await?;
         drop(known);
         // New tables can wait. Other gaps cannot: after a restart, driftless no longer knows which partitions came with
         // rows.
-        let is_torn = !(news.torn.is_empty() && news.renamed.is_empty() && news.regrouped.is_empty());
-        let can_wait = !is_torn && !news.added.is_empty();
+        let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty() && diff.attached.is_empty());
+        let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {
             *lock(&self.awaited) = None;
         } else if !self.may_pin(client).await? {
-            news.postpone();
+            diff.postpone();
         }
-        let concern = (news.stuck > 0).then(|| {
-            format!("tables of the source that match `tables` are not replicated, or not completely: {}", news.why)
+        let concern = (diff.stuck > 0).then(|| {
+            format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
         let stream = &self.options.stream;
-        gauge!(names::UNREPLICATED, "stream" => stream.clone()).set((news.stuck + news.added.len()) as f64);
-        self.worry(concern);
-        Ok(news)
+        gauge!(names::UNREPLICATED, "stream" => stream.clone()).set((diff.stuck + diff.added.len()) as f64);
+        self.set_concern(concern);
+        Ok(diff)
     }
 
     /// Whether the stream may stop for a new pin. A pin waits for all open transactions. If they do not end soon, the
@@ -413,16 +413,16 @@ impl Shared {
         let awaited = *lock(&self.awaited);
         match awaited {
             Some(number) => pin::have_ended(client, number).await,
-            None if pin::is_quick(client, QUICK).await? => Ok(true),
+            None if pin::is_quick(client, PIN_WAIT).await? => Ok(true),
             None => {
-                *lock(&self.awaited) = pin::above_open(client).await?;
+                *lock(&self.awaited) = pin::next_transaction_id(client).await?;
                 Ok(false)
             }
         }
     }
 
     /// Stores the problem that an operator must solve, and logs it once.
-    fn worry(&self, concern: Option<String>) {
+    fn set_concern(&self, concern: Option<String>) {
         let before = std::mem::replace(&mut *lock(&self.concern), concern.clone());
         if let Some(what) = concern.filter(|what| before.as_ref() != Some(what)) {
             tracing::error!(stream = self.options.stream, "{what}");
@@ -469,8 +469,8 @@ mod tests {
             let made = looks.iter().map(|&(retained, confirmed)| {
                 let confirmed = Some(Lsn(confirmed));
                 let state = SlotState { retained: Some(retained), confirmed, ..SlotState::default() };
-                let (now, eased) = (Retention::of(retained, limit), before.eases(&state, limit));
-                let step = Step::of(before.retention, now, eased);
+                let (now, doubled) = (Retention::of(retained, limit), before.doubles_limit(&state, limit));
+                let step = Step::of(before.retention, now, doubled);
                 before = Seen { retention: now, confirmed };
                 step
             });

@@ -27,14 +27,14 @@ pub enum Frame<'a> {
         /// The output plugin's message.
         message: &'a [u8],
     },
-    /// `k`: everything that ends at or before `end` was sent.
+    /// `k`: a keepalive. The server has sent all records that end at or before `end`.
     Keepalive {
         /// The position up to which the server has read its log.
         end: Lsn,
         /// Whether the server wants an answer at once. If it gets none, it closes the connection.
         reply: bool,
     },
-    /// `W`: the copy has begun.
+    /// `W` (`CopyBothResponse`): streaming has begun.
     Began,
     /// `c`: the server will send no more data.
     Done,
@@ -91,9 +91,9 @@ fn data(body: &[u8]) -> Option<Frame<'_>> {
     }
 }
 
-/// Builds a standby status update, a whole `CopyData` message. It holds the received position, the position that is
-/// durable at the sink (as both flushed and applied), and our time. `clock` is that time in Unix microseconds. `reply`
-/// asks the server to answer at once.
+/// Builds a standby status update as a whole `CopyData` message. `durable` is the position that the sink has committed;
+/// it is reported as both flushed and applied. `clock` is the local time in Unix microseconds. `reply` asks the server
+/// to answer at once.
 pub fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] {
     let mut out = [0; 39];
     out[0] = b'd';
@@ -107,7 +107,7 @@ pub fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] 
     out
 }
 
-/// The whole message `CopyDone`, which ends the copy.
+/// The encoded `CopyDone` message, which ends streaming.
 pub const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
 
 /// The fields of a server's error that may be shown: never detail, where or query, which can hold row values.

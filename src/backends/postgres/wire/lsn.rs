@@ -1,8 +1,8 @@
 //! Positions in PostgreSQL's write-ahead log (LSN), and their text forms.
 //!
-//! Statements and messages use the server's own text form (`0/16B3748`, no fixed width). Positions of the stream use
-//! ours (`00000000/016B3748`), whose byte order is the order of the log. The position of a commit is the *end* of its
-//! record, because its start can equal the end of the previous commit.
+//! SQL and messages use the server's text form (`0/16B3748`). Stream positions use a fixed-width form
+//! (`00000000/016B3748`), which sorts bytewise in log order. The position of a commit is the *end* of its record,
+//! because its start can equal the end of the previous commit.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,8 +21,7 @@ impl Lsn {
     /// The position 0, which the server calls invalid.
     pub const INVALID: Self = Self(0);
 
-    /// Returns the fixed-width form `XXXXXXXX/XXXXXXXX` in upper-case hexadecimal. Its byte order is the order of the
-    /// log.
+    /// Returns the fixed-width form `XXXXXXXX/XXXXXXXX` in upper-case hexadecimal, which sorts bytewise in log order.
     pub fn fixed(self) -> [u8; WIDTH] {
         const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
         let mut text = [b'/'; WIDTH];
@@ -33,12 +32,12 @@ impl Lsn {
         text
     }
 
-    /// Converts a position in the log to a position of the stream.
+    /// Converts this LSN to a stream position.
     pub fn position(self) -> Position {
         Position::at(self.fixed())
     }
 
-    /// Returns the position in the log of a position of the stream; `None` at `Start`.
+    /// Converts a stream position to an LSN; `None` for `Start`.
     pub fn of(position: &Position) -> Result<Option<Self>> {
         let broken = || {
             Error::corrupt(format!(

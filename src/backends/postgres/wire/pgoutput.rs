@@ -22,7 +22,7 @@ pub struct Tuple<'a> {
     pub holes: bool,
 }
 
-/// What an update or a delete says about the old row.
+/// The old row of an update or delete, as far as the server sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Old<'a> {
     /// Nothing: the columns of the table's replica identity did not change.
@@ -190,8 +190,8 @@ pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
     rest.u32()
 }
 
-/// Reads one message. `streamed`: the message is between a stream start and a stream stop. Also returns the xid that
-/// such a message carries; 0 for any other.
+/// Parses one message. Pass `streamed` between a stream start and a stream stop. Also returns the xid that a streamed
+/// change carries, or 0.
 ///
 /// # Errors
 /// Corrupt if it is not a message of versions 1 to 4, or if bytes are missing or left over.
@@ -228,12 +228,12 @@ fn parse_from<'a>(rest: &mut Reader<'a>, streamed: bool) -> Option<(u32, Message
         }
         b'R' => Message::Relation(relation(rest)?),
         b'T' => truncate(rest)?,
-        other => seldom(other, rest)?,
+        other => parse_rare(other, rest)?,
     };
     Some((xid, message))
 }
 
-fn seldom<'a>(kind: u8, rest: &mut Reader<'a>) -> Option<Message<'a>> {
+fn parse_rare<'a>(kind: u8, rest: &mut Reader<'a>) -> Option<Message<'a>> {
     Some(match kind {
         b'Y' => Message::Type { oid: rest.u32()?, schema: rest.text()?, name: rest.text()? },
         b'O' => {

@@ -1,9 +1,9 @@
 //! Writes a commit's changes to the destination's tables, in an open transaction.
 //!
-//! The order is: clear tables, read missing values, delete, patch, put. A *hole* is a missing value: the stream leaves
-//! out large values that did not change. There are four ways to write rows; if a unique constraint refuses one way, the
-//! writer tries the next. The ways differ in cost, and in the conflicts that they avoid. Invariant: all ways but
-//! [`Way::MakeRoom`] leave the same rows.
+//! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
+//! out large (TOASTed) values that did not change. There are four ways to write rows; if a unique constraint refuses
+//! one way, the writer tries the next. The ways differ in cost, and in the conflicts that they avoid. Invariant: all
+//! ways but [`Way::MakeRoom`] leave the same rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 
 use super::feed::{Rows, Sender};
 use super::locks;
-use super::pipeline::{Step, Trouble};
+use super::pipeline::{Failure, Step};
 use super::session::get;
 use super::sort::{Group, Sorted};
 use super::sql::{self, Form};
@@ -29,15 +29,15 @@ pub enum Way {
     Upsert,
     /// Deletes all keys of the commit, then inserts the final rows. Works when a unique value moves between rows.
     Replace,
-    /// Like `Replace`. If a constraint does not allow both an incoming row and an existing one, driftless keeps only
-    /// the current one: see [`super::rivals`].
+    /// Like `Replace`. If an incoming row conflicts with an existing row, driftless also discards the outdated one of
+    /// the two: see [`super::conflicts`].
     MakeRoom,
 }
 
 /// LIMIT: the least number of new rows for a COPY. Fewer rows are upserted as arrays, which costs no extra round trip.
 const COPY_ROWS: usize = 500;
 
-/// Columns of some changes, to send as rows: first the columns of a key, if `key` is set, then `columns` of the body.
+/// Selected columns of selected changes, as the input of a statement. The key columns come first, if `key` is set.
 pub struct Parts<'a> {
     /// The changes.
     pub sorted: &'a Sorted<'a>,
@@ -60,16 +60,16 @@ pub enum Key {
     Older,
 }
 
-/// Calls `value` for each column of `key`, with the column's place in the key. Returns the number of columns.
+/// Calls `value` for each column of `key`, with the column's index in the key. Returns the number of columns.
 pub fn key_values(
     binding: &Binding,
     key: &[u8],
     value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
 ) -> Result<usize> {
-    for (place, (column, &index)) in key_columns(&binding.shape, key).zip(&binding.shape.key).enumerate() {
+    for (position, (column, &index)) in key_columns(&binding.shape, key).zip(&binding.shape.key).enumerate() {
         let binary = binding.key_form(index) == Form::Binary;
         let column = column?;
-        value(place, if binary { Value::Binary(column) } else { Value::Text(column) })?;
+        value(position, if binary { Value::Binary(column) } else { Value::Text(column) })?;
     }
     Ok(binding.shape.key.len())
 }
@@ -81,11 +81,11 @@ impl Rows for Parts<'_> {
 
     fn each(&self, index: usize, value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>) -> Result<usize> {
         let index = self.rows[index];
-        let (mut place, mut bytes) = (0, 0);
+        let (mut position, mut bytes) = (0, 0);
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
             let key = if which == Key::Older { row.from.unwrap_or(row.key) } else { row.key };
-            place = key_values(self.binding, key, value)?;
+            position = key_values(self.binding, key, value)?;
             bytes += key.len();
         }
         if !self.columns.is_empty() {
@@ -93,8 +93,8 @@ impl Rows for Parts<'_> {
             let mut wanted = self.columns.iter().copied().peekable();
             for (column, own) in Columns::expect(body, self.binding.map.len())?.enumerate() {
                 if wanted.next_if_eq(&column).is_some() {
-                    value(place, own?)?;
-                    place += 1;
+                    value(position, own?)?;
+                    position += 1;
                 }
             }
             bytes += body.len();
@@ -118,7 +118,7 @@ impl<'a> FromSql<'a> for Raw<'a> {
 
 impl Sender<'_> {
     /// Sends the statements that write the changes of `sorted`. `copying`: the commit holds only pages of a first copy.
-    pub async fn apply(&mut self, sorted: &mut Sorted<'_>, way: Way, copying: bool) -> Result<(), Trouble> {
+    pub async fn apply(&mut self, sorted: &mut Sorted<'_>, way: Way, copying: bool) -> Result<(), Failure> {
         self.clear(sorted).await?;
         self.fill(sorted, way).await?;
         for group in &sorted.groups {
@@ -147,22 +147,22 @@ impl Sender<'_> {
         self.sequences(sorted).await
     }
 
-    async fn clear(&mut self, sorted: &Sorted<'_>) -> Result<(), Trouble> {
+    async fn clear(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
         if !sorted.groups.iter().any(|group| group.clear) {
             return Ok(());
         }
-        self.frame(locks::BRIEFLY).await;
+        self.control(locks::SET_SHORT_TIMEOUT).await;
         for group in sorted.groups.iter().filter(|group| group.clear) {
             let target = &group.binding.target;
             self.pipeline.about = Some(Arc::clone(target));
             let verb = if target.truncate { "truncate" } else { "delete from" };
             self.execute(&format!("{verb} {}", target.rows), Vec::new(), Step::Clear).await?;
         }
-        self.frame(locks::AS_BEFORE).await;
+        self.control(locks::RESTORE_TIMEOUT).await;
         Ok(())
     }
 
-    async fn delete(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Trouble> {
+    async fn delete(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
         let rows = Parts { sorted, binding, rows, key: Some(Key::Own), columns: &[] };
         let key = &binding.shape.key;
@@ -170,12 +170,12 @@ impl Sender<'_> {
         self.run(binding, key, key.len(), &rows, Step::Data, &text).await
     }
 
-    /// Reads the missing values of rows with holes from the destination. Usually skips rows that keep their key,
-    /// because `patch` updates only the columns whose values the stream has sent. [`Way::Replace`] and later ways need
-    /// whole rows.
-    async fn fill(&mut self, sorted: &mut Sorted<'_>, way: Way) -> Result<(), Trouble> {
-        for place in 0..sorted.groups.len() {
-            let group = &sorted.groups[place];
+    /// Reads the values that the stream left out (unchanged TOAST values) from the destination. Usually skips rows that
+    /// keep their key, because `patch` updates only the columns whose values the stream has sent. [`Way::Replace`] and
+    /// later ways need whole rows.
+    async fn fill(&mut self, sorted: &mut Sorted<'_>, way: Way) -> Result<(), Failure> {
+        for position in 0..sorted.groups.len() {
+            let group = &sorted.groups[position];
             let mut rows = group.moved.clone();
             if way >= Way::Replace {
                 rows.extend(&group.patches);
@@ -189,10 +189,10 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn read(&mut self, sorted: &mut Sorted<'_>, binding: &Binding, rows: &[u32]) -> Result<(), Trouble> {
+    async fn read(&mut self, sorted: &mut Sorted<'_>, binding: &Binding, rows: &[u32]) -> Result<(), Failure> {
         let mut missing: Vec<usize> = Vec::new();
         for &row in rows {
-            for column in holes(sorted.body(row), binding)? {
+            for column in missing_columns(sorted.body(row), binding)? {
                 if !missing.contains(&column) {
                     missing.push(column);
                 }
@@ -207,19 +207,19 @@ impl Sender<'_> {
             .into());
         }
         let wanted: Vec<(&str, Form)> =
-            missing.iter().map(|&column| (&*binding.place(column).quoted, binding.form(column))).collect();
+            missing.iter().map(|&column| (&*binding.column(column).quoted, binding.form(column))).collect();
         let parts = Parts { sorted, binding, rows, key: Some(Key::Older), columns: &[] };
         let key = &binding.shape.key;
         let text = |feed: &sql::Feed<'_>| sql::read(&binding.target.rows, feed, &wanted);
         let found = self.ask(&parts, key, key.len(), &text).await?;
         if found.len() != rows.len() {
-            return Err(Trouble::Hole);
+            return Err(Failure::MissingRow);
         }
         for (index, row) in &found {
             let mut older = HashMap::new();
-            for (place, &column) in missing.iter().enumerate() {
-                let raw: Option<Raw<'_>> = get(row, place + 1)?;
-                let value = raw.map_or(Value::Null, |raw| match wanted[place].1 {
+            for (position, &column) in missing.iter().enumerate() {
+                let raw: Option<Raw<'_>> = get(row, position + 1)?;
+                let value = raw.map_or(Value::Null, |raw| match wanted[position].1 {
                     Form::Binary => Value::Binary(raw.0),
                     Form::Text => Value::Text(raw.0),
                 });
@@ -231,14 +231,15 @@ impl Sender<'_> {
     }
 
     /// Runs a query about the changes in `parts`. `columns`, `keys` and `text` are as in [`Sender::run`]. The answer's
-    /// first column is the place of a change in `parts`. Returns each row of the answer with the index of its change.
+    /// first column is the number of a change in `parts`, counted from 1. Returns each row of the answer with the index
+    /// of its change.
     pub async fn ask(
         &mut self,
         parts: &Parts<'_>,
         columns: &[usize],
         keys: usize,
         text: &(dyn Fn(&sql::Feed<'_>) -> String + Sync),
-    ) -> Result<Vec<(u32, tokio_postgres::Row)>, Trouble> {
+    ) -> Result<Vec<(u32, tokio_postgres::Row)>, Failure> {
         let (_, feed, arrays) = self.array_feed(parts.binding, columns, keys, parts, 0, usize::MAX)?;
         let statement = self.pipeline.check(self.session.prepare(&text(&feed)).await, Step::Data).await?;
         let parameters: Vec<&(dyn ToSql + Sync)> = arrays.iter().map(|array| array as _).collect();
@@ -246,20 +247,21 @@ impl Sender<'_> {
         let found = self.pipeline.check(found, Step::Data).await?;
         let with_change = |row: tokio_postgres::Row| {
             let ordinal: i64 = get(&row, 0)?;
-            let change = usize::try_from(ordinal - 1).ok().and_then(|place| parts.rows.get(place).copied());
+            let change = usize::try_from(ordinal - 1).ok().and_then(|position| parts.rows.get(position).copied());
             let unknown = || Error::corrupt("read rows: the server returned an unknown row number");
             Ok((change.ok_or_else(unknown)?, row))
         };
         Ok(found.into_iter().map(with_change).collect::<Result<_>>()?)
     }
 
-    /// Updates rows with holes: only the columns that were sent. One statement serves all rows with the same columns.
-    async fn patch(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<(), Trouble> {
+    /// Updates rows that arrived with missing values: sets only the columns that the stream sent. One statement serves
+    /// all rows with the same columns.
+    async fn patch(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<(), Failure> {
         let binding = &*group.binding;
         let mut alike: HashMap<Vec<usize>, Vec<u32>> = HashMap::new();
         for &row in &group.patches {
-            let holes = holes(sorted.body(row), binding)?;
-            let set = |column: &usize| !holes.contains(column) && !binding.shape.key.contains(column);
+            let missing_columns = missing_columns(sorted.body(row), binding)?;
+            let set = |column: &usize| !missing_columns.contains(column) && !binding.shape.key.contains(column);
             alike.entry((0..binding.map.len()).filter(set).collect()).or_default().push(row);
         }
         for (set, rows) in alike {
@@ -275,7 +277,7 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn put(&mut self, sorted: &Sorted<'_>, group: &Group, way: Way, copying: bool) -> Result<(), Trouble> {
+    async fn put(&mut self, sorted: &Sorted<'_>, group: &Group, way: Way, copying: bool) -> Result<(), Failure> {
         let binding = &*group.binding;
         let target = &*binding.target;
         let rest: Vec<u32> = [&group.puts[..], &group.moved].concat();
@@ -302,24 +304,24 @@ impl Sender<'_> {
         self.insert(sorted, group, &new).await
     }
 
-    async fn upsert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Trouble> {
+    async fn upsert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
         let rows = Parts { sorted, binding, rows, key: None, columns: &columns };
         let (key, overriding) = (&binding.shape.key, binding.overriding());
-        let text = |feed: &sql::Feed<'_>| sql::upsert(&binding.target.sql, feed, key, overriding, binding.sparing);
+        let text = |feed: &sql::Feed<'_>| sql::upsert(&binding.target.sql, feed, key, overriding, binding.skip_equal);
         self.run(binding, &columns, 0, &rows, Step::Data, &text).await
     }
 
     /// Inserts rows whose keys do not exist in the table.
-    async fn insert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Trouble> {
+    async fn insert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
         let bodies = Parts { sorted, binding, rows, key: None, columns: &columns };
         if rows.len() >= COPY_ROWS
             && let Some(form) = binding.one_form()
         {
-            let names: Vec<&str> = columns.iter().map(|&column| &*binding.place(column).quoted).collect();
+            let names: Vec<&str> = columns.iter().map(|&column| &*binding.column(column).quoted).collect();
             let text = sql::copy(&binding.target.sql, &names, form);
             return self.copy(&text, form, &bodies, &binding.forms(&columns, 0)).await;
         }
@@ -329,7 +331,7 @@ impl Sender<'_> {
 }
 
 /// Returns the indexes of the columns whose values are missing in `body`.
-fn holes(body: &[u8], binding: &Binding) -> Result<Vec<usize>> {
+fn missing_columns(body: &[u8], binding: &Binding) -> Result<Vec<usize>> {
     let mut out = Vec::new();
     for (column, value) in Columns::expect(body, binding.map.len())?.enumerate() {
         if value? == Value::Unchanged {

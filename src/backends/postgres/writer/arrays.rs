@@ -4,7 +4,8 @@
 //! bound (i32), then each element as a length (i32, -1 for NULL) and its bytes (`array_send` in PostgreSQL's
 //! `arrayfuncs.c`). PostgreSQL's reference page about COPY describes its text and binary form.
 //!
-//! Invariant: nothing is allocated per row. A buffer returns to its [`Shelf`] when the driver has copied its bytes.
+//! Invariant: nothing is allocated per row. A buffer returns to its [`BufferPool`] when the driver has copied its
+//! bytes.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -24,9 +25,9 @@ pub const TEXT_OID: u32 = 25;
 
 /// Keeps buffers for reuse.
 #[derive(Clone, Default)]
-pub struct Shelf(Arc<Mutex<Vec<Vec<u8>>>>);
+pub struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
-impl Shelf {
+impl BufferPool {
     /// LIMIT: number of buffers that are kept for reuse, enough for the columns of a wide table. Others are freed.
     const KEPT: usize = 64;
     /// LIMIT: size of the largest buffer that is kept for reuse, in bytes. A large value can make a buffer larger.
@@ -51,15 +52,15 @@ pub struct Array {
     rows: u32,
     nulls: bool,
     form: Option<Form>,
-    shelf: Shelf,
+    buffers: BufferPool,
 }
 
 impl Array {
-    /// Creates a column without values, in a buffer from `shelf`.
-    pub fn new(shelf: &Shelf) -> Self {
-        let mut bytes = shelf.take();
+    /// Creates a column without values, in a buffer from `buffers`.
+    pub fn new(buffers: &BufferPool) -> Self {
+        let mut bytes = buffers.take();
         bytes.resize(HEADER, 0);
-        Self { bytes, rows: 0, nulls: false, form: None, shelf: shelf.clone() }
+        Self { bytes, rows: 0, nulls: false, form: None, buffers: buffers.clone() }
     }
 
     /// Appends the value of the next row.
@@ -105,7 +106,7 @@ impl Array {
             header.put_u32(self.rows);
             header.put_i32(1);
         }
-        Parameter { bytes: self.bytes, shelf: self.shelf }
+        Parameter { bytes: self.bytes, buffers: self.buffers }
     }
 }
 
@@ -119,20 +120,20 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
 /// A parameter whose bytes are already encoded, whatever type the statement expects.
 pub struct Parameter {
     bytes: Vec<u8>,
-    shelf: Shelf,
+    buffers: BufferPool,
 }
 
 impl Parameter {
     /// Creates a parameter from its encoded bytes.
-    pub fn raw(bytes: &[u8], shelf: &Shelf) -> Self {
-        let mut taken = shelf.take();
+    pub fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
+        let mut taken = buffers.take();
         taken.extend_from_slice(bytes);
-        Self { bytes: taken, shelf: shelf.clone() }
+        Self { bytes: taken, buffers: buffers.clone() }
     }
 
     /// Creates a parameter that is an array of texts.
-    pub fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, shelf: &Shelf) -> Result<Self> {
-        let mut array = Array::new(shelf);
+    pub fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, buffers: &BufferPool) -> Result<Self> {
+        let mut array = Array::new(buffers);
         texts.into_iter().try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
         Ok(array.finish(TEXT_OID, Form::Text))
     }
@@ -140,7 +141,7 @@ impl Parameter {
 
 impl Drop for Parameter {
     fn drop(&mut self) {
-        self.shelf.give(std::mem::take(&mut self.bytes));
+        self.buffers.give(std::mem::take(&mut self.bytes));
     }
 }
 
@@ -216,8 +217,8 @@ pub fn copy_value(out: &mut BytesMut, form: Form, own: Option<Form>, value: Valu
 
 fn escape(out: &mut BytesMut, bytes: &[u8]) {
     let mut rest = bytes;
-    while let Some(place) = rest.iter().position(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t')) {
-        let (plain, special) = rest.split_at(place);
+    while let Some(position) = rest.iter().position(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t')) {
+        let (plain, special) = rest.split_at(position);
         out.put_slice(plain);
         out.put_u8(b'\\');
         out.put_u8(match special.first() {
@@ -237,8 +238,8 @@ mod tests {
 
     #[test]
     fn array_has_the_servers_binary_layout() {
-        let shelf = Shelf::default();
-        let mut array = Array::new(&shelf);
+        let buffers = BufferPool::default();
+        let mut array = Array::new(&buffers);
         array.push(Value::Binary(&7i32.to_be_bytes())).unwrap();
         array.push(Value::Null).unwrap();
         let mut out = BytesMut::new();
@@ -248,12 +249,12 @@ mod tests {
             wanted.put_i32(number);
         }
         assert_eq!(&out[..], &wanted[..]);
-        assert_eq!(Array::new(&shelf).bytes.len(), HEADER, "a reused buffer is empty");
+        assert_eq!(Array::new(&buffers).bytes.len(), HEADER, "a reused buffer is empty");
     }
 
     #[test]
     fn mixed_formats_and_unchanged_values_are_corrupt() {
-        let mut array = Array::new(&Shelf::default());
+        let mut array = Array::new(&BufferPool::default());
         array.push(Value::Text(b"7")).unwrap();
         assert!(array.push(Value::Binary(b"7")).is_err());
         assert!(array.push(Value::Unchanged).is_err());

@@ -1,4 +1,4 @@
-//! Caches what a writer knows of its tables, and whether it may write new rows by COPY.
+//! Caches the definitions of the destination's tables, and tracks whether the writer may use COPY for each.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ pub struct Bindings {
     bound: Vec<Arc<Binding>>,
     targets: Vec<Arc<Target>>,
     pauses: HashMap<u32, Pause>,
-    /// OIDs of the tables into which the last attempt to write a commit used COPY.
+    /// OIDs of the tables that the last attempt wrote by COPY.
     pub tried: Vec<u32>,
     /// How many times the writer has added a column to a table. Older bindings lack the new column.
     pub widened: u64,
 }
 
-/// For how many commits the writer avoids COPY into a table, after a COPY into it met an existing row.
+/// For how many commits the writer avoids COPY into a table, after a COPY failed on a duplicate key.
 #[derive(Clone, Copy, Default)]
 struct Pause {
     left: u32,
@@ -111,13 +111,13 @@ impl Bindings {
         }
     }
 
-    /// Whether a COPY into `target` ever met an existing row.
+    /// Whether a COPY into `target` has ever failed on a duplicate key.
     pub fn has_collided(&self, target: &Target) -> bool {
         self.pauses.contains_key(&target.oid)
     }
 
-    /// Records that the last attempt to write a commit met an existing row. Returns whether that attempt used COPY. If
-    /// so, the next commits do not try COPY into the same tables.
+    /// Records that the last attempt to write a commit failed on a duplicate key. Returns whether that attempt used
+    /// COPY. If so, the next commits do not try COPY into the same tables.
     pub fn collided(&mut self) -> bool {
         for &oid in &self.tried {
             let pause = self.pauses.entry(oid).or_default();

@@ -23,7 +23,7 @@ pub struct Destination {
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
     generation: AtomicU64,
-    /// For each table, the source's definition at the last call of [`Destination::fits`].
+    /// For each table, the source's definition at the last call of [`Destination::record_fit`].
     fitted: Mutex<HashMap<String, Arc<Shape>>>,
     /// The source's current rows, if the pipeline can read them.
     source: Mutex<Option<Arc<dyn Store>>>,
@@ -63,12 +63,12 @@ impl Destination {
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.
-    pub fn fits(&self, shape: &Arc<Shape>) {
+    pub fn record_fit(&self, shape: &Arc<Shape>) {
         let mut fitted = self.fitted.lock().unwrap_or_else(PoisonError::into_inner);
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
-    /// Returns the source's table `table` as it was at the last call of [`Destination::fits`], if there was one.
+    /// Returns the source's table `table` as it was at the last call of [`Destination::record_fit`], if there was one.
     pub fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
         self.fitted.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
     }

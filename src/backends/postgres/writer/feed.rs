@@ -9,10 +9,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::SinkExt;
 
-use super::arrays::{Array, Parameter, Shelf, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value};
+use super::arrays::{Array, BufferPool, Parameter, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value};
 use super::bindings::Bindings;
-use super::pipeline::{Pipeline, Step, Trouble};
-use super::rivals::Judge;
+use super::conflicts::Resolver;
+use super::pipeline::{Failure, Pipeline, Step};
 use super::session::{Session, start};
 use super::sort::Sorted;
 use super::sql::{self, Feed, FeedColumn, Form};
@@ -38,23 +38,23 @@ pub struct Sender<'a> {
     /// The statements that are not answered yet.
     pub pipeline: Pipeline,
     /// Buffers for reuse.
-    pub shelf: Shelf,
+    pub buffers: BufferPool,
     /// Decides between conflicting rows for [`super::apply::Way::MakeRoom`].
-    pub judge: Judge,
+    pub resolver: Resolver,
     /// Whether the server refused a COPY before it began. The driver can then no longer match answers to requests.
-    pub confused: bool,
+    pub out_of_sync: bool,
 }
 
 /// Rows to send.
 pub trait Rows: Sync {
     /// Number of rows.
     fn count(&self) -> usize;
-    /// Calls `value` for each value of row `index`, with its place in the row. Returns the number of bytes.
+    /// Calls `value` for each value of row `index`, with its index in the row. Returns the number of bytes.
     fn each(&self, index: usize, value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>) -> Result<usize>;
 }
 
 impl Sender<'_> {
-    /// Runs a statement over `rows`, as many times as their size requires. `text` builds the statement; its input has
+    /// Runs a statement over `rows`, in several chunks if they are large. `text` builds the statement; its input has
     /// the columns `columns` of the source's table. The values of the first `keys` columns come from the rows' keys.
     /// The last parameter of a patch is the number of rows.
     pub async fn run(
@@ -65,7 +65,7 @@ impl Sender<'_> {
         rows: &dyn Rows,
         step: Step,
         text: &(dyn Fn(&Feed<'_>) -> String + Sync),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Failure> {
         if rows.count() == 0 {
             return Ok(());
         }
@@ -94,7 +94,7 @@ impl Sender<'_> {
         from: usize,
         limit: usize,
     ) -> Result<(usize, Feed<'b>, Vec<Parameter>)> {
-        let mut arrays: Vec<Array> = columns.iter().map(|_| Array::new(&self.shelf)).collect();
+        let mut arrays: Vec<Array> = columns.iter().map(|_| Array::new(&self.buffers)).collect();
         let (mut count, mut bytes) = (0, 0);
         while from + count < rows.count() && bytes < limit {
             bytes += rows.each(from + count, &mut |column, value| match arrays.get_mut(column) {
@@ -104,18 +104,18 @@ impl Sender<'_> {
             count += 1;
         }
         let encoded = |((&index, array), form): ((&usize, Array), Form)| {
-            (binding.feed_column(index, array.form(form)), array.finish(binding.place(index).oid, form))
+            (binding.feed_column(index, array.form(form)), array.finish(binding.column(index).oid, form))
         };
         let (columns, parameters) = columns.iter().zip(arrays).zip(binding.forms(columns, keys)).map(encoded).unzip();
-        Ok((count, Feed { columns, temporary: None, constants: &binding.fillings }, parameters))
+        Ok((count, Feed { columns, temporary: None, constants: &binding.backfills }, parameters))
     }
 
     /// Sets the sequences that have changed.
-    pub async fn sequences(&mut self, sorted: &Sorted<'_>) -> Result<(), Trouble> {
+    pub async fn sequences(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
         if sorted.sequences.is_empty() {
             return Ok(());
         }
-        let [mut schemas, mut names, mut values] = [(); 3].map(|()| Array::new(&self.shelf));
+        let [mut schemas, mut names, mut values] = [(); 3].map(|()| Array::new(&self.buffers));
         for &index in &sorted.sequences {
             let row = sorted.changes.row(index as usize);
             let name = std::str::from_utf8(row.key).ok().and_then(|name| name.parse::<TableName>().ok());
@@ -133,18 +133,18 @@ impl Sender<'_> {
 
     /// Returns the last parameter of a patch, the number of its rows. Other statements have none.
     fn counted(&self, step: Step, count: usize) -> Option<Parameter> {
-        (step == Step::Patch).then(|| Parameter::raw(&(count as i64).to_be_bytes(), &self.shelf))
+        (step == Step::Patch).then(|| Parameter::raw(&(count as i64).to_be_bytes(), &self.buffers))
     }
 
     /// Sends a command about the transaction itself, such as BEGIN.
-    pub async fn frame(&mut self, text: &'static str) {
+    pub async fn control(&mut self, text: &'static str) {
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.batch_execute(text).await.map(|()| 0) }).await;
-        self.pipeline.push(Step::Frame, pending);
+        self.pipeline.push(Step::Control, pending);
     }
 
     /// Sends a statement, and returns before it is answered.
-    pub async fn execute(&mut self, text: &str, parameters: Vec<Parameter>, step: Step) -> Result<(), Trouble> {
+    pub async fn execute(&mut self, text: &str, parameters: Vec<Parameter>, step: Step) -> Result<(), Failure> {
         let statement = self.pipeline.check(self.session.prepare(text).await, step).await?;
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.execute_raw(&statement, parameters).await }).await;
@@ -160,7 +160,7 @@ impl Sender<'_> {
         rows: &dyn Rows,
         step: Step,
         text: &(dyn Fn(&Feed<'_>) -> String + Sync),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Failure> {
         let forms = binding.forms(columns, keys);
         let columns: Vec<FeedColumn<'_>> =
             columns.iter().zip(&forms).map(|(&index, &form)| binding.feed_column(index, form)).collect();
@@ -177,22 +177,22 @@ impl Sender<'_> {
         let names: Vec<String> = (0..columns.len()).map(|i| format!("c{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         self.copy(&sql::copy(&table, &names, Form::Binary), Form::Binary, rows, &forms).await?;
-        let feed = Feed { columns, temporary: Some(&table), constants: &binding.fillings };
+        let feed = Feed { columns, temporary: Some(&table), constants: &binding.backfills };
         let parameters = self.counted(step, rows.count()).into_iter().collect();
         self.execute(&text(&feed), parameters, step).await
     }
 
     /// Sends rows by the COPY statement `text`, with data in `form`. `forms` are the forms of the columns. Returns
     /// before the server has answered the end of the COPY.
-    pub async fn copy(&mut self, text: &str, form: Form, rows: &dyn Rows, forms: &[Form]) -> Result<(), Trouble> {
-        // After a failed statement the server refuses COPY, and that would cost the session. So wait for the answers
-        // first.
+    pub async fn copy(&mut self, text: &str, form: Form, rows: &dyn Rows, forms: &[Form]) -> Result<(), Failure> {
+        // After a failed statement the server refuses COPY, and the session would become unusable. So wait for the
+        // answers first.
         if self.pipeline.writes_rows() {
             self.pipeline.drain().await?;
         }
         let statement = self.pipeline.check(self.session.prepare(text).await, Step::Data).await?;
         let sink = self.session.client.copy_in::<_, Bytes>(&statement).await;
-        self.confused |= sink.is_err();
+        self.out_of_sync |= sink.is_err();
         let mut sink = Box::pin(self.pipeline.check(sink, Step::Data).await?);
         let columns = forms.len();
         let mut out = BytesMut::with_capacity(COPY_BYTES + COPY_BYTES / 4);

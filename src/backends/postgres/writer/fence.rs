@@ -1,4 +1,4 @@
-//! Ends the sessions of a lane's previous owner, and takes their place.
+//! Fences a lane's previous owner: terminates its sessions, and registers the new session.
 //!
 //! A session that writes for a lane holds the lane's advisory lock until it ends. Invariant: a session does nothing for
 //! a lane before it has that lock, and takes it only after every other holder is gone. Otherwise a suspended process
@@ -20,7 +20,7 @@ use crate::error::{Error, Fault, Result};
 
 /// LIMIT: how long to wait for the end of a terminated session. It ends at its next wait, within milliseconds, unless
 /// its server process hangs in the kernel.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: pause between two checks whether the session is gone.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -49,12 +49,13 @@ const RECORD: &str = "\
         backend_start = (select backend_start from pg_stat_activity where pid = pg_backend_pid()) \
     where stream = $1::text and lane = $2::int and epoch = $3 and open returning number";
 
-/// Ends the sessions that write for a lane, and waits until they are gone. `lane` has its number, and the last epoch
-/// that the caller knows: the owner of a later epoch is left alone. If it is `None`, ends the sessions of all lanes.
+/// Ends the sessions that write for a lane, and waits until they are gone. `lane` is the lane's number and the last
+/// epoch that the caller knows. If the lane has a later epoch, ends no session. If `lane` is `None`, ends the sessions
+/// of all lanes.
 ///
 /// # Errors
 /// Transient if a session does not end in time.
-pub async fn expel(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
+pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
     let (lane, epoch) = lane.unzip();
     let attempt = || format!("end the previous owner's session of stream {stream}");
     let broken = |error| translate(&error, attempt());
@@ -69,7 +70,7 @@ pub async fn expel(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> R
             tokio::time::sleep(PAUSE).await;
         }
     };
-    match tokio::time::timeout(PATIENCE, end).await {
+    match tokio::time::timeout(TIMEOUT, end).await {
         Ok(ended) => ended,
         Err(_) => Err(Error::transient(format!("{}: it is still open", attempt()))),
     }
@@ -82,7 +83,7 @@ pub async fn expel(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> R
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
 /// that lagged; the stream then continues from what that replica has.
 pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
-    expel(client, stream, Some((lane, epoch))).await?;
+    end_sessions(client, stream, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of stream {stream}"));
     let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&stream, &lane, &epoch]).await.map_err(broken)?;
     let number = row.as_ref().map(number).transpose()?;

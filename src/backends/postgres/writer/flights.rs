@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::lane::Lane;
-use super::pipeline::Trouble;
+use super::pipeline::Failure;
 use super::{Done, Job};
 use crate::error::Error;
 use crate::model::Commit;
@@ -31,14 +31,14 @@ struct Flight {
     /// Whether all statements were sent. If so, the transaction ends, whether it succeeds or fails, and another commit
     /// may follow.
     whole: bool,
-    confused: bool,
+    out_of_sync: bool,
 }
 
 /// The result of a commit that was sent.
 enum End {
     Landed,
-    /// The commit did not land. A retry with no other commit in flight shows the reason, and whether another way would
-    /// work.
+    /// The commit did not land. A retry with no other commit in flight shows the reason, and can try another way to
+    /// write the rows.
     Refused,
     /// The session is gone, and the result is unknown.
     Lost(Error),
@@ -81,23 +81,23 @@ pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>)
     }
 }
 
-/// Sends a commit while `before` earlier ones are unanswered. With `None` the commit must wait, and is not sent.
+/// Sends a commit. `before` is the number of earlier commits in flight; if it is `None`, only queues the commit.
 async fn send(lane: &mut Lane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
     let sent = match before {
         Some(before) => Box::pin(lane.send_behind(&commit, before)).await,
         None => Ok(None),
     };
     // A commit that cannot be sent is tried again in its turn, and reports its error then.
-    let Ok(Some(sent)) = sent else { return Flight { commit, done, answer: None, whole: false, confused: false } };
-    let (whole, confused) = (sent.applied.is_ok(), sent.confused);
+    let Ok(Some(sent)) = sent else { return Flight { commit, done, answer: None, whole: false, out_of_sync: false } };
+    let (whole, out_of_sync) = (sent.applied.is_ok(), sent.out_of_sync);
     let answer: Fut<'static, End> = Box::pin(async move {
         Ok(match sent.answer().await {
             Ok(()) => End::Landed,
-            Err(Trouble::Lost(error)) if !confused => End::Lost(error),
+            Err(Failure::Lost(error)) if !out_of_sync => End::Lost(error),
             Err(_) => End::Refused,
         })
     });
-    Flight { commit, done, answer: Some(answer), whole, confused }
+    Flight { commit, done, answer: Some(answer), whole, out_of_sync }
 }
 
 /// Waits for the answer to the oldest commit. Returns at once if that commit was not sent; waits forever if there is no
@@ -118,16 +118,16 @@ async fn settle(lane: &mut Lane, flights: &mut VecDeque<Flight>, end: End) {
         drop(flight.done.send(Ok(())));
         return;
     }
-    let (mut sent, mut confused) = (false, false);
-    for (place, flight) in flights.iter_mut().enumerate() {
+    let (mut sent, mut out_of_sync) = (false, false);
+    for (position, flight) in flights.iter_mut().enumerate() {
         sent |= flight.answer.is_some();
-        confused |= flight.confused;
-        if let (1.., Some(answer)) = (place, &mut flight.answer) {
+        out_of_sync |= flight.out_of_sync;
+        if let (1.., Some(answer)) = (position, &mut flight.answer) {
             drop(answer.await);
         }
     }
     if sent {
-        lane.stumbled(confused || matches!(end, End::Lost(_))).await;
+        lane.clean_up(out_of_sync || matches!(end, End::Lost(_))).await;
     }
     let mut failed = if let End::Lost(error) = end { Some(error) } else { None };
     for flight in flights.drain(..) {

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use super::apply::Way;
-use super::arrays::{Parameter, Shelf};
+use super::arrays::{BufferPool, Parameter};
 use super::bindings::Bindings;
+use super::conflicts::Resolver;
 use super::destination::Destination;
 use super::feed::Sender;
 use super::fence;
 use super::locks::Tries;
-use super::pipeline::{Pipeline, Sent, Step, Trouble};
-use super::rivals::Judge;
+use super::pipeline::{Failure, Pipeline, Sent, Step};
 use super::session::Session;
 use super::sort::Sorted;
 use super::target::refuse_unlogged;
@@ -26,7 +26,7 @@ use crate::model::{Changes, Claim, Commit, LaneRecord, Layout, PartitionId, Stre
 
 /// Whether a partition of a checkpoint is the mark that records a consistent copy.
 const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(StreamMark::of(p), Some(StreamMark::Settled(_)));
-/// Whether a partition of a checkpoint is a mark of a copy that `clone` makes, without following changes.
+/// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
 const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
 
 /// Whether a transaction is open with staged changes.
@@ -51,12 +51,12 @@ pub struct Lane {
     session: Option<Session>,
     bindings: Bindings,
     generation: u64,
-    shelf: Shelf,
+    buffers: BufferPool,
     number: u64,
     /// The highest commit number that this lane was given.
     given: u64,
-    /// Whether the copy was ever consistent. Before that, a unique value in an existing row may be outdated, because
-    /// the change that removes it has not arrived. After that, the existing row counts as much as the incoming one.
+    /// Whether the copy has become consistent since the last pin. Until then, an existing row that conflicts with an
+    /// incoming row may be outdated, and the writer may remove it.
     settled: bool,
     /// Whether `clone` makes this copy, without following changes.
     cloned: bool,
@@ -81,7 +81,7 @@ impl Lane {
             session: Some(session),
             bindings: Bindings::default(),
             generation: destination.generation(),
-            shelf: Shelf::default(),
+            buffers: BufferPool::default(),
             number: record.number,
             given: record.number,
             settled: record.checkpoint.iter().any(|(partition, _)| IS_SETTLED(partition)),
@@ -92,10 +92,10 @@ impl Lane {
 
     /// Commits changes together with their checkpoint: see [`crate::sink::Writer::commit`].
     pub async fn commit(&mut self, commit: &Commit) -> Result<()> {
-        self.note(commit);
+        self.record_commit(commit);
         self.ready().await?;
         // Compare the numbers first: lost staged changes matter only to a commit that has not landed.
-        match self.standing(commit.number) {
+        match self.commit_state(commit.number) {
             Ok(CommitState::Landed) => {
                 self.staged = Staged::Nothing;
                 return Ok(());
@@ -105,12 +105,12 @@ impl Lane {
         }
         match self.staged {
             Staged::Open => self.finish(commit).await,
-            _ => self.whole(commit).await,
+            _ => self.commit_whole(commit).await,
         }
     }
 
-    /// Records the number and the marks of a commit that the lane is about to write.
-    fn note(&mut self, commit: &Commit) {
+    /// Updates `given`, `settled` and `cloned` from a commit that the lane is about to write.
+    fn record_commit(&mut self, commit: &Commit) {
         self.given = self.given.max(commit.number);
         // `upto` sets marks, and `forget` removes them. After a new pin, the copy does not count as consistent until a
         // commit marks it again.
@@ -121,10 +121,10 @@ impl Lane {
         self.cloned = marked(self.cloned, IS_CLONE);
     }
 
-    fn standing(&self, number: u64) -> Result<CommitState> {
-        let standing = CommitState::of(self.number, number, self.given);
+    fn commit_state(&self, number: u64) -> Result<CommitState> {
+        let state = CommitState::of(self.number, number, self.given);
         let attempt = || format!("commit {number} on lane {} of stream {}", self.lane, self.stream);
-        standing.map_err(|error| error.during(attempt()))
+        state.map_err(|error| error.during(attempt()))
     }
 
     /// Adds changes to the open transaction: see [`crate::sink::Writer::stage`].
@@ -136,10 +136,10 @@ impl Lane {
         if self.staged == Staged::Nothing {
             self.open_stage().await?;
         }
-        self.piece(changes).await
+        self.apply_staged(changes).await
     }
 
-    /// Connects again if the session is gone, and forgets what it knows of tables if these have changed.
+    /// Reconnects if the session is gone. Clears the cached table definitions if driftless has changed tables.
     async fn ready(&mut self) -> Result<()> {
         if self.session.as_ref().is_none_or(|session| session.client.is_closed()) {
             if self.staged == Staged::Open {
@@ -175,7 +175,7 @@ impl Lane {
         )
     }
 
-    async fn whole(&mut self, commit: &Commit) -> Result<()> {
+    async fn commit_whole(&mut self, commit: &Commit) -> Result<()> {
         let mut way = Way::Direct;
         loop {
             let next = match self.attempt(&commit.changes, Some(commit), way).await {
@@ -183,17 +183,17 @@ impl Lane {
                     self.number = commit.number;
                     return Ok(());
                 }
-                Err(trouble) => self.another_way(&commit.changes, way, trouble).await,
+                Err(failure) => self.another_way(&commit.changes, way, failure).await,
             };
-            if matches!(next, Err(Trouble::Lost(_))) {
+            if matches!(next, Err(Failure::Lost(_))) {
                 self.session = None;
             } else {
                 self.command("rollback").await?;
             }
             match next {
                 Ok(next) => way = next,
-                Err(Trouble::Stale) => return self.explain(commit.number).await,
-                Err(trouble) => return Err(trouble.into_error()),
+                Err(Failure::Stale) => return self.explain(commit.number).await,
+                Err(failure) => return Err(failure.into_error()),
             }
             self.ready().await?;
         }
@@ -202,36 +202,36 @@ impl Lane {
     async fn open_stage(&mut self) -> Result<()> {
         let parameters = self.identity();
         let mut sender = self.sender()?;
-        sender.frame("begin").await;
+        sender.control("begin").await;
         let opened = match sender.execute(sql::OWNED, parameters, Step::Advance).await {
             Ok(()) => sender.pipeline.drain().await,
-            Err(trouble) => Err(trouble),
+            Err(failure) => Err(failure),
         };
         match opened {
             Ok(()) => self.staged = Staged::Open,
-            Err(Trouble::Stale) => return Err(fence::fenced(&self.stream, self.lane)),
-            Err(trouble) => {
+            Err(Failure::Stale) => return Err(fence::fenced(&self.stream, self.lane)),
+            Err(failure) => {
                 self.session = None;
-                return Err(trouble.into_error());
+                return Err(failure.into_error());
             }
         }
         Ok(())
     }
 
     /// Applies changes in the open transaction.
-    async fn piece(&mut self, changes: &Changes) -> Result<()> {
+    async fn apply_staged(&mut self, changes: &Changes) -> Result<()> {
         let (mut way, mut tries) = (Way::Direct, Tries::begin());
         loop {
             let next = match self.attempt(changes, None, way).await {
                 Ok(()) => return Ok(()),
                 // Retry: an error would lose the staged changes, and the source would have to send them all again.
-                Err(Trouble::Locked(error, _)) => {
+                Err(Failure::Locked(error, _)) => {
                     tries.pause(&error).await;
                     Ok(way)
                 }
-                Err(trouble) => self.another_way(changes, way, trouble).await,
+                Err(failure) => self.another_way(changes, way, failure).await,
             };
-            let trouble = match next {
+            let failure = match next {
                 Ok(next) => {
                     way = next;
                     if let Err(error) = self.command("rollback to driftless").await {
@@ -241,28 +241,28 @@ impl Lane {
                     }
                     continue;
                 }
-                Err(trouble) => trouble.into_error(),
+                Err(failure) => failure.into_error(),
             };
             // After any other error the transaction is useless.
             self.session = None;
             self.staged = Staged::Nothing;
-            return Err(if trouble.fault() == Fault::Transient { self.stage_lost().because(trouble) } else { trouble });
+            return Err(if failure.fault() == Fault::Transient { self.stage_lost().because(failure) } else { failure });
         }
     }
 
     /// Commits the open transaction.
     async fn finish(&mut self, commit: &Commit) -> Result<()> {
         if !commit.changes.is_empty() {
-            self.piece(&commit.changes).await?;
+            self.apply_staged(&commit.changes).await?;
         }
         let parameters = self.advance(commit)?;
         let mut sender = self.sender()?;
         let ended = match sender.execute(sql::ADVANCE, parameters, Step::Advance).await {
             Ok(()) => {
-                sender.frame("commit").await;
+                sender.control("commit").await;
                 sender.pipeline.drain().await
             }
-            Err(trouble) => Err(trouble),
+            Err(failure) => Err(failure),
         };
         match ended {
             Ok(()) => {
@@ -270,17 +270,17 @@ impl Lane {
                 self.staged = Staged::Nothing;
                 Ok(())
             }
-            Err(Trouble::Stale) => {
+            Err(Failure::Stale) => {
                 self.staged = Staged::Nothing;
                 self.command("rollback").await?;
                 self.explain(commit.number).await
             }
-            Err(trouble) => {
+            Err(failure) => {
                 // Whether the commit landed is unknown until the record is read back.
                 self.session = None;
                 self.staged = Staged::Lost;
-                self.ready().await.map_err(|error| error.during(trouble.into_error()))?;
-                match self.standing(commit.number)? {
+                self.ready().await.map_err(|error| error.during(failure.into_error()))?;
+                match self.commit_state(commit.number)? {
                     CommitState::Landed => {
                         self.staged = Staged::Nothing;
                         Ok(())
@@ -292,36 +292,36 @@ impl Lane {
     }
 
     /// Sends changes like [`Lane::send`], and waits for the answers.
-    async fn attempt(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<(), Trouble> {
+    async fn attempt(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<(), Failure> {
         let sent = self.send(changes, whole, way).await?;
-        let confused = sent.confused;
+        let out_of_sync = sent.out_of_sync;
         let result = match sent.answer().await {
-            Err(trouble) => Err(trouble.explained(changes, &self.destination).await),
+            Err(failure) => Err(failure.explained(changes, &self.destination).await),
             landed => landed,
         };
-        if confused {
+        if out_of_sync {
             // The driver can no longer match its answers to requests, so the session ends, whatever the error was.
             self.session = None;
         }
         result
     }
 
-    /// Sends changes once, written in `way`. Does not wait for the answers. `whole` is the commit, if these are all its
-    /// changes; with `None` they are a part of a transaction that stays open.
+    /// Sends the statements that write `changes` in `way`. Does not wait for the answers. If `whole` is set, sends them
+    /// as the complete transaction of that commit. Otherwise adds them to the open transaction.
     async fn send(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<Sent> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
         let to = Arc::clone(&self.destination);
         let mut sender = self.sender()?;
         let widened = sender.bindings.widened;
         if whole.is_none() {
-            sender.frame("savepoint driftless").await;
+            sender.control("savepoint driftless").await;
         }
         let mut sorted = Box::pin(Sorted::new(changes, sender.session, &to, sender.bindings)).await?;
         if whole.is_some() {
-            sender.frame("begin").await;
+            sender.control("begin").await;
         } else if sender.bindings.widened != widened {
             // If these rows are rolled back and written in another way, the column that was added for them must stay.
-            sender.frame("release driftless; savepoint driftless").await;
+            sender.control("release driftless; savepoint driftless").await;
         }
         let mut applied = match advance {
             Some(parameters) => sender.execute(sql::ADVANCE, parameters, Step::Advance).await,
@@ -331,10 +331,10 @@ impl Lane {
             applied = Box::pin(sender.apply(&mut sorted, way, whole.is_some_and(copies_only))).await;
         }
         if applied.is_ok() {
-            sender.frame(if whole.is_some() { "commit" } else { "release driftless" }).await;
+            sender.control(if whole.is_some() { "commit" } else { "release driftless" }).await;
         }
-        let Sender { pipeline, confused, .. } = sender;
-        Ok(Sent { pipeline, applied, confused })
+        let Sender { pipeline, out_of_sync, .. } = sender;
+        Ok(Sent { pipeline, applied, out_of_sync })
     }
 
     /// Sends a commit while `before` earlier ones are unanswered. Returns `None` if it must wait for their answers. If
@@ -352,7 +352,7 @@ impl Lane {
         if !(follows && usable && known && self.staged == Staged::Nothing) {
             return Ok(None);
         }
-        self.note(commit);
+        self.record_commit(commit);
         self.send(&commit.changes, Some(commit), Way::Direct).await.map(Some)
     }
 
@@ -363,24 +363,26 @@ impl Lane {
 
     /// Cleans up if a commit that [`Lane::send_behind`] has sent did not land. All later commits have failed too, and
     /// all are answered. Afterwards the session has no open transaction, or is gone.
-    pub async fn stumbled(&mut self, confused: bool) {
-        if confused {
+    pub async fn clean_up(&mut self, out_of_sync: bool) {
+        if out_of_sync {
             self.session = None;
         }
         if let Err(error) = self.command("rollback").await {
-            tracing::debug!(%error, "the session ended with the commit");
+            tracing::debug!(%error, "could not roll back a failed commit; closed the session");
         }
     }
 
-    /// Returns the way in which to write the changes again after `trouble`.
+    /// Returns the way in which to write the changes again after `failure`.
     ///
     /// # Errors
-    /// `trouble`, if no other way is left.
-    async fn another_way(&mut self, changes: &Changes, way: Way, trouble: Trouble) -> Result<Way, Trouble> {
-        match trouble {
-            Trouble::Conflict(_) => self.next(way).ok_or(trouble),
-            Trouble::Misfit(_) if types::renew(&self.destination, changes).await.map_err(Trouble::Other)? => Ok(way),
-            trouble => Err(trouble),
+    /// `failure`, if no other way is left.
+    async fn another_way(&mut self, changes: &Changes, way: Way, failure: Failure) -> Result<Way, Failure> {
+        match failure {
+            Failure::Conflict(_) => self.next(way).ok_or(failure),
+            Failure::InvalidValue(_) if types::renew(&self.destination, changes).await.map_err(Failure::Other)? => {
+                Ok(way)
+            }
+            failure => Err(failure),
         }
     }
 
@@ -407,9 +409,9 @@ impl Lane {
             session,
             bindings: &mut self.bindings,
             pipeline: Pipeline::default(),
-            shelf: self.shelf.clone(),
-            judge: Judge { source: self.destination.source(), followed: !self.cloned },
-            confused: false,
+            buffers: self.buffers.clone(),
+            resolver: Resolver { source: self.destination.source(), followed: !self.cloned },
+            out_of_sync: false,
         })
     }
 
@@ -423,22 +425,22 @@ impl Lane {
     }
 
     fn identity(&self) -> Vec<Parameter> {
-        let shelf = &self.shelf;
+        let buffers = &self.buffers;
         vec![
-            Parameter::raw(self.stream.as_bytes(), shelf),
-            Parameter::raw(&self.lane.to_be_bytes(), shelf),
-            Parameter::raw(&self.epoch.to_be_bytes(), shelf),
+            Parameter::raw(self.stream.as_bytes(), buffers),
+            Parameter::raw(&self.lane.to_be_bytes(), buffers),
+            Parameter::raw(&self.epoch.to_be_bytes(), buffers),
         ]
     }
 
     fn advance(&self, commit: &Commit) -> Result<Vec<Parameter>> {
-        let shelf = &self.shelf;
+        let buffers = &self.buffers;
         let mut parameters = self.identity();
-        parameters.push(Parameter::raw(&commit.number.to_be_bytes(), shelf));
-        parameters.push(Parameter::texts(commit.forget.iter().map(|partition| partition.as_str()), shelf)?);
+        parameters.push(Parameter::raw(&commit.number.to_be_bytes(), buffers));
+        parameters.push(Parameter::texts(commit.forget.iter().map(|partition| partition.as_str()), buffers)?);
         let positions: Vec<String> = commit.upto.iter().map(|(_, position)| position.to_string()).collect();
-        parameters.push(Parameter::texts(commit.upto.iter().map(|(partition, _)| partition.as_str()), shelf)?);
-        parameters.push(Parameter::texts(positions.iter().map(String::as_str), shelf)?);
+        parameters.push(Parameter::texts(commit.upto.iter().map(|(partition, _)| partition.as_str()), buffers)?);
+        parameters.push(Parameter::texts(positions.iter().map(String::as_str), buffers)?);
         Ok(parameters)
     }
 
@@ -450,7 +452,7 @@ impl Lane {
         let found = session.client.query_opt(text, &[&self.stream, &self.lane, &self.epoch]).await;
         let row = found.map_err(|error| translate(&error, "read the lane's record"))?;
         self.number = fence::number(&row.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;
-        match self.standing(number)? {
+        match self.commit_state(number)? {
             CommitState::Landed => Ok(()),
             CommitState::Next => Err(Error::bug(format!(
                 "commit {number} of lane {} of stream {}: the destination refused the number, although the lane's \

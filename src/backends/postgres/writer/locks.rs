@@ -15,24 +15,24 @@ use crate::error::{Error, Result};
 use crate::telemetry::waits::Waiting;
 
 /// LIMIT: how long readers of a table may wait behind a statement that needs an exclusive lock.
-pub const BRIEFLY: &str = "set lock_timeout = '1s'";
-/// Restores the lock timeout of [`conn::Session::WRITE`] after [`BRIEFLY`].
-pub const AS_BEFORE: &str = "set lock_timeout = '60s'";
+pub const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
+/// Restores the lock timeout of [`conn::Session::WRITE`] after [`SET_SHORT_TIMEOUT`].
+pub const RESTORE_TIMEOUT: &str = "set lock_timeout = '60s'";
 /// LIMIT: how long a statement that only reads waits for a lock, before it fails.
-pub const TO_LOOK: &str = "set lock_timeout = '5s'";
+pub const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
 /// LIMIT: pause between two tries to lock a table. Meanwhile, other sessions can read the table.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// LIMIT: how long a statement runs before driftless asks what blocks it. The answer may take [`ANSWER`], and must
-/// arrive before the log reports the wait, after ten seconds.
-const FIRST_LOOK: Duration = Duration::from_secs(3);
-/// LIMIT: pause before driftless asks again what blocks a statement. Each question takes a connection.
-const NEXT_LOOK: Duration = Duration::from_secs(10);
-/// LIMIT: a server that takes longer to answer a question about its locks counts as silent.
-const ANSWER: Duration = Duration::from_secs(5);
+/// LIMIT: how long a statement runs before driftless asks what blocks it. The answer may take [`CHECK_TIMEOUT`], and
+/// must arrive before the log reports the wait, after ten seconds.
+const FIRST_CHECK: Duration = Duration::from_secs(3);
+/// LIMIT: pause before driftless asks again what blocks a statement. Each check opens a connection.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// LIMIT: timeout of a query about locks. After it, driftless reports that the server does not answer.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finds the sessions that block a statement which driftless started more than two seconds ago. Statements with the
-/// timeout [`BRIEFLY`] fail sooner.
+/// timeout [`SET_SHORT_TIMEOUT`] fail sooner.
 const BLOCKING: &str = "\
     with holders as (select distinct b.pid from pg_stat_activity w, unnest(pg_blocking_pids(w.pid)) b(pid) \
         where w.wait_event_type = 'Lock' and w.query_start < clock_timestamp() - interval '2 s' \
@@ -64,8 +64,8 @@ const AT_WORK: &str = "\
 
 /// Wraps SQL that needs an exclusive lock, so that it waits only briefly for the lock. The result runs as one
 /// transaction, or as a part of the open one.
-pub fn briefly(sql: &str) -> String {
-    format!("{BRIEFLY}; {sql}; {AS_BEFORE}")
+pub fn with_short_timeout(sql: &str) -> String {
+    format!("{SET_SHORT_TIMEOUT}; {sql}; {RESTORE_TIMEOUT}")
 }
 
 /// Whether an error is a lock timeout.
@@ -73,9 +73,9 @@ pub fn is_locked(error: &Error) -> bool {
     error.code() == Some(LOCKED)
 }
 
-/// Adds the session that uses `table` to `error`, the error of a statement that could not lock the table.
-pub async fn used_by_whom(destination: &Destination, error: Error, table: &str) -> Error {
-    match tokio::time::timeout(ANSWER, users(destination, table)).await {
+/// Extends the lock timeout `error` with the sessions that hold a lock on `table`.
+pub async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
+    match tokio::time::timeout(CHECK_TIMEOUT, users(destination, table)).await {
         Ok(Ok(Some(who))) => {
             error.with(format!("the table is in use by {who}; driftless tries again until it is free"))
         }
@@ -128,7 +128,7 @@ impl Tries {
 ///
 /// # Errors
 /// The server's errors, except lock timeouts.
-pub async fn alone(
+pub async fn run_exclusive(
     session: &Session,
     destination: &Destination,
     table: &str,
@@ -136,10 +136,10 @@ pub async fn alone(
 ) -> Result<(), tokio_postgres::Error> {
     let mut tries = Tries::begin();
     loop {
-        match session.client.batch_execute(&briefly(sql)).await {
+        match session.client.batch_execute(&with_short_timeout(sql)).await {
             Err(error) if error.code().is_some_and(|code| code.code() == LOCKED) => {
                 let error = translate(&error, format!("build keys and indexes of table {table}"));
-                tries.pause(&used_by_whom(destination, error, table).await).await;
+                tries.pause(&with_lock_holder(destination, error, table).await).await;
             }
             done => return done,
         }
@@ -160,7 +160,7 @@ pub async fn watched<T>(
     let done = tokio::select! {
         biased;
         done = work => done,
-        never = look_on(destination, what, &mut holder) => match never {},
+        never = poll_blockers(destination, what, &mut holder) => match never {},
     };
     match (done, holder) {
         (Err(error), Some(holder)) if is_locked(&error) => Err(error.with(holder)),
@@ -168,11 +168,11 @@ pub async fn watched<T>(
     }
 }
 
-async fn look_on(destination: &Destination, what: &'static str, holder: &mut Option<String>) -> Infallible {
+async fn poll_blockers(destination: &Destination, what: &'static str, holder: &mut Option<String>) -> Infallible {
     let (begun, mut waits) = (Instant::now(), None);
-    tokio::time::sleep(FIRST_LOOK).await;
+    tokio::time::sleep(FIRST_CHECK).await;
     loop {
-        let why = match tokio::time::timeout(ANSWER, obstacle(destination)).await {
+        let why = match tokio::time::timeout(CHECK_TIMEOUT, obstacle(destination)).await {
             Ok(Ok(why)) => why,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some("its server does not answer".to_owned()),
@@ -184,6 +184,6 @@ async fn look_on(destination: &Destination, what: &'static str, holder: &mut Opt
             }
         }
         *holder = why;
-        tokio::time::sleep(NEXT_LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -9,13 +9,14 @@
 //!   [`arrays`] their parameters.
 //! - [`session`] connects to the server, and [`target`] and [`bindings`] describe its tables. [`locks`] waits for
 //!   tables that other sessions use.
-//! - [`rivals`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`] new
-//!   parts of its types.
+//! - [`conflicts`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`]
+//!   new parts of its types.
 
 pub mod apply;
 pub mod arrays;
 pub mod bindings;
 mod blame;
+pub mod conflicts;
 pub mod destination;
 pub mod feed;
 pub mod fence;
@@ -23,7 +24,6 @@ pub mod flights;
 pub mod lane;
 pub mod locks;
 pub mod pipeline;
-pub mod rivals;
 pub mod session;
 pub mod sort;
 pub mod sql;

@@ -16,8 +16,8 @@ use crate::model::Changes;
 /// The purpose of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// BEGIN, SAVEPOINT and their like.
-    Frame,
+    /// Transaction control and settings: BEGIN, SAVEPOINT, SET and so on.
+    Control,
     /// Raising the commit number in the lane's record.
     Advance,
     /// Removing all rows of a table, which needs an exclusive lock.
@@ -30,18 +30,18 @@ pub enum Step {
 
 /// Why a transaction failed.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum Failure {
     /// The lane's record does not have the expected owner and commit number.
     Stale,
     /// A row to patch does not exist.
-    Hole,
+    MissingRow,
     /// A unique or exclusion constraint refused a row. Writing the rows in another order may help.
     Conflict(Error),
     /// A statement could not lock a table, because another session uses it. If the table is given,
-    /// [`Trouble::explained`] adds the name of that session to the error.
+    /// [`Failure::explained`] adds the name of that session to the error.
     Locked(Error, Option<Arc<Target>>),
     /// A value does not fit its type, perhaps because an enum has a new label at the source.
-    Misfit(Error),
+    InvalidValue(Error),
     /// The destination's encoding cannot represent a text.
     Encoding(Error),
     /// The session is unusable.
@@ -50,7 +50,7 @@ pub enum Trouble {
     Other(Error),
 }
 
-impl Trouble {
+impl Failure {
     /// Translates the driver's error for a statement. `about` is the table that the statement uses, if any.
     pub fn of(error: &tokio_postgres::Error, step: Step, about: Option<&Arc<Target>>) -> Self {
         let attempt = match about {
@@ -64,10 +64,10 @@ impl Trouble {
         }
         match (db.code(), step) {
             (&SqlState::DIVISION_BY_ZERO, Step::Advance) => Self::Stale,
-            (&SqlState::DIVISION_BY_ZERO, Step::Patch) => Self::Hole,
+            (&SqlState::DIVISION_BY_ZERO, Step::Patch) => Self::MissingRow,
             (&SqlState::LOCK_NOT_AVAILABLE, Step::Clear) => Self::Locked(translated(), about.cloned()),
             (&SqlState::UNIQUE_VIOLATION | &SqlState::EXCLUSION_VIOLATION, _) => Self::Conflict(translated()),
-            (&SqlState::INVALID_TEXT_REPRESENTATION, _) => Self::Misfit(translated()),
+            (&SqlState::INVALID_TEXT_REPRESENTATION, _) => Self::InvalidValue(translated()),
             (&SqlState::CHARACTER_NOT_IN_REPERTOIRE | &SqlState::UNTRANSLATABLE_CHARACTER, _) => {
                 Self::Encoding(translated())
             }
@@ -79,13 +79,13 @@ impl Trouble {
     pub async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
         match self {
             Self::Locked(error, Some(target)) => {
-                Self::Locked(locks::used_by_whom(destination, error, &target.sql).await, None)
+                Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
             }
             Self::Encoding(error) => Self::Encoding(match blame(changes) {
-                Some(place) => Error::new(error.fault(), format!("{error}: {place}")),
+                Some(details) => Error::new(error.fault(), format!("{error}: {details}")),
                 None => error,
             }),
-            trouble => trouble,
+            failure => failure,
         }
     }
 
@@ -93,9 +93,9 @@ impl Trouble {
     pub fn into_error(self) -> Error {
         match self {
             Self::Stale => {
-                Error::bug("write to the destination: driftless must find out why the lane's record refused the commit")
+                Error::bug("write to the destination: the lane's record has an unexpected epoch or commit number")
             }
-            Self::Hole => Error::corrupt(
+            Self::MissingRow => Error::corrupt(
                 "write to the destination: a row that the source updated is missing, because another program has \
                  written to the destination: run `driftless verify --repair`",
             ),
@@ -108,7 +108,7 @@ impl Trouble {
                 ),
             ),
             Self::Locked(error, _)
-            | Self::Misfit(error)
+            | Self::InvalidValue(error)
             | Self::Encoding(error)
             | Self::Lost(error)
             | Self::Other(error) => error,
@@ -116,7 +116,7 @@ impl Trouble {
     }
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error.fault() {
             Fault::Transient if locks::is_locked(&error) => Self::Locked(error, None),
@@ -149,13 +149,13 @@ impl Pipeline {
     ///
     /// # Errors
     /// The first failure in the order of sending. Later ones only say that the transaction is aborted.
-    pub async fn drain(&mut self) -> Result<(), Trouble> {
+    pub async fn drain(&mut self) -> Result<(), Failure> {
         let mut first = Ok(());
         for (step, about, pending) in self.pending.drain(..) {
             if let Err(error) = answer(pending).await
                 && first.is_ok()
             {
-                first = Err(Trouble::of(&error, step, about.as_ref()));
+                first = Err(Failure::of(&error, step, about.as_ref()));
             }
         }
         first
@@ -165,12 +165,12 @@ impl Pipeline {
     ///
     /// # Errors
     /// The failure of an earlier, unanswered statement, because that is the cause; otherwise the statement's own.
-    pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Trouble> {
+    pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Failure> {
         match answer {
             Ok(value) => Ok(value),
             Err(error) => {
                 self.drain().await?;
-                Err(Trouble::of(&error, step, self.about.as_ref()))
+                Err(Failure::of(&error, step, self.about.as_ref()))
             }
         }
     }
@@ -181,14 +181,14 @@ pub struct Sent {
     /// The statements, and their answers.
     pub pipeline: Pipeline,
     /// `Ok` if all statements were sent, including the end of the transaction; otherwise the error that prevented it.
-    pub applied: Result<(), Trouble>,
-    /// Whether the server refused a COPY before it began, see [`super::feed::Sender::confused`].
-    pub confused: bool,
+    pub applied: Result<(), Failure>,
+    /// Whether the server refused a COPY before it began, see [`super::feed::Sender::out_of_sync`].
+    pub out_of_sync: bool,
 }
 
 impl Sent {
     /// Waits for the answers to all statements.
-    pub async fn answer(mut self) -> Result<(), Trouble> {
+    pub async fn answer(mut self) -> Result<(), Failure> {
         // If a statement failed, that may have caused the error in `applied`. So the statement's error comes first.
         self.pipeline.drain().await.and(self.applied)
     }

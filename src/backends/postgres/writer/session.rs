@@ -1,4 +1,4 @@
-//! A database session at the destination: its settings, and the one way to send statements.
+//! A database session at the destination: its settings, and how it pipelines statements.
 //!
 //! Statements are *started* in order and answered later, so a commit costs one round trip. Invariants: statements reach
 //! the server in the order in which they were started. The first error in that order is the one that is reported,
@@ -30,7 +30,7 @@ use crate::error::{Error, Result};
 ///
 /// LIMIT: while the source pauses within a transaction, this session is idle. `idle_in_transaction_session_timeout`
 /// must be longer than such a pause. A new claim of the lane does not wait for this timeout.
-const PLAIN: &str = "\
+const UNPRIVILEGED: &str = "\
     set idle_in_transaction_session_timeout = '5min'; set synchronous_commit = on; \
     set default_transaction_isolation = 'read committed'; set xmloption = content; \
     set log_parameter_max_length_on_error = 0; set plan_cache_mode = force_generic_plan; \
@@ -40,7 +40,7 @@ const PLAIN: &str = "\
 /// Settings that need a superuser or a grant (`GRANT SET ON PARAMETER`, since version 15), with the value that
 /// driftless wants. The server's log gets no errors at all, because even the first line of an error can quote a value.
 /// driftless reports errors itself.
-const GUARDED: [(&str, &str); 7] = [
+const PRIVILEGED: [(&str, &str); 7] = [
     ("session_replication_role", "replica"),
     ("log_min_messages", "fatal"),
     ("log_min_error_statement", "panic"),
@@ -52,7 +52,7 @@ const GUARDED: [(&str, &str); 7] = [
 
 /// Asks whether the server's log shows the parameters of successful statements. A server without the setting
 /// `log_parameter_max_length` logs them whole.
-const OVERHEARD: &str = "\
+const LOGS_PARAMETERS: &str = "\
     select coalesce(current_setting('log_parameter_max_length', true), '-1') <> '0' and ( \
         current_setting('log_statement') in ('mod', 'all') or current_setting('log_min_duration_statement') <> '-1' \
         or coalesce(current_setting('log_min_duration_sample', true), '-1') <> '-1' \
@@ -77,7 +77,7 @@ pub struct Session {
     /// Names of the settings that the role may not change.
     pub refused: Vec<&'static str>,
     /// Whether the server's log shows parameters of this session's statements.
-    pub overheard: bool,
+    pub logs_parameters: bool,
     /// Whether the role may create temporary tables.
     pub temporaries: bool,
     /// The session's current schema. Teleport's table `kv` is there.
@@ -95,19 +95,19 @@ impl Session {
     pub async fn open(destination: &Destination) -> Result<Self> {
         let client = destination.endpoint.session(&conn::Session::WRITE).await?;
         let broken = |error| translate(&error, "set up a session at the destination");
-        client.batch_execute(PLAIN).await.map_err(broken)?;
-        let overheard = guard(&client).await.map_err(broken)?;
+        client.batch_execute(UNPRIVILEGED).await.map_err(broken)?;
+        let logs_parameters = guard(&client).await.map_err(broken)?;
         let text = "select pg_is_in_recovery(), coalesce(current_schema(), ''), \
             has_database_privilege(current_database(), 'temporary')";
         let row = client.query_one(text, &[]).await.map_err(broken)?;
         let (standby, schema, temporaries): (bool, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         if standby {
-            // During a failover, perhaps only standbys answer for a while. So this error may pass.
+            // During a failover, perhaps only standbys answer for a while. So this error is transient.
             return Err(Error::transient(
                 "open the destination: its server is a standby: promote it, or connect to its primary",
             ));
         }
-        let names: Vec<&str> = GUARDED.iter().map(|(name, _)| *name).collect();
+        let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
         let rows = client
             .query("select name, setting from pg_settings where name = any($1)", &[&names])
             .await
@@ -116,17 +116,17 @@ impl Session {
             rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
         // Only members of pg_read_all_settings may see some log settings. A setting that driftless cannot see counts as
         // refused.
-        let refused = GUARDED.iter().filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
+        let refused = PRIVILEGED.iter().filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
         let refused = refused.map(|(name, _)| *name).collect();
         let (client, statements, temporary) = (Arc::new(client), HashMap::new(), Vec::new());
-        Ok(Self { client, statements, temporary, refused, overheard, temporaries, schema })
+        Ok(Self { client, statements, temporary, refused, logs_parameters, temporaries, schema })
     }
 
     /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. Only Teleport's
     /// items do, because they hold private keys. For other tables, COPY would cost too much: it needs a temporary table
     /// for each, which slows down every commit.
     pub fn must_hide(&self, shape: &Shape) -> bool {
-        self.overheard && self.temporaries && shape.flat_key
+        self.logs_parameters && self.temporaries && shape.flat_key
     }
 
     /// Returns the prepared statement for `text`. Each text is prepared once per session.
@@ -190,12 +190,13 @@ pub fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::R
     row.try_get(column).map_err(|_| Error::corrupt("read the destination's records: a column has an unexpected type"))
 }
 
-/// Changes the settings in `GUARDED` as far as the role may. Returns whether the server's log still shows parameters.
+/// Changes the settings in `PRIVILEGED` as far as the role may. Returns whether the server's log still shows
+/// parameters.
 ///
 /// # Errors
 /// The driver's errors.
 pub async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
-    let pairs: Vec<String> = GUARDED.iter().map(|(name, value)| format!("['{name}', '{value}']")).collect();
+    let pairs: Vec<String> = PRIVILEGED.iter().map(|(name, value)| format!("['{name}', '{value}']")).collect();
     let text = format!(
         "do $guarded$ declare pair text[]; begin \
          foreach pair slice 1 in array array[{}] loop \
@@ -204,5 +205,5 @@ pub async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
         pairs.join(", ")
     );
     client.batch_execute(&text).await?;
-    client.query_one(OVERHEARD, &[]).await?.try_get(0)
+    client.query_one(LOGS_PARAMETERS, &[]).await?.try_get(0)
 }

@@ -1,8 +1,8 @@
 //! Sorts the changes of a commit by table and by what to do with them.
 //!
 //! A commit changes each key at most once, after all clears. So driftless can group the work: first all clears, then
-//! all reads of missing values, all deletes and all puts, each in the order of the keys. A missing value is a *hole*:
-//! the stream leaves out large values that did not change.
+//! all reads of missing values, all deletes and all puts, each in the order of the keys. Values can be missing because
+//! the stream leaves out large (TOASTed) values that did not change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,8 +15,7 @@ use crate::backends::postgres::rowcodec::{Columns, Value, begin, push};
 use crate::error::Result;
 use crate::model::{Changes, Op};
 
-/// A commit's changes to one table, all with the same definition of it. The numbers are indexes into the commit's
-/// changes.
+/// A commit's changes to one version of a table's definition. The lists hold indexes into the commit's changes.
 pub struct Group {
     /// How the table's rows are written.
     pub binding: Arc<Binding>,
@@ -28,9 +27,9 @@ pub struct Group {
     pub puts: Vec<u32>,
     /// Changes that insert a whole row: the source says that its key is new.
     pub fresh: Vec<u32>,
-    /// Changes with holes that keep the row's key.
+    /// Updates with missing values that keep the row's key.
     pub patches: Vec<u32>,
-    /// Changes with holes that give the row another key.
+    /// Updates with missing values that change the row's key.
     pub moved: Vec<u32>,
 }
 
@@ -42,7 +41,7 @@ pub struct Sorted<'a> {
     pub groups: Vec<Group>,
     /// Changes that set a sequence to a value.
     pub sequences: Vec<u32>,
-    /// Bodies whose holes were filled from the destination, by the index of their change.
+    /// Bodies whose missing values were read from the destination, by the index of their change.
     pub filled: HashMap<u32, Vec<u8>>,
 }
 
@@ -57,13 +56,13 @@ impl<'a> Sorted<'a> {
         let mut last = 0;
         for (index, row) in changes.iter().enumerate() {
             let index = u32::try_from(index).expect("a commit must have fewer than 2^32 changes");
-            if row.table.goes_along() {
+            if row.table.is_pseudo() {
                 sorted.sequences.push(index);
                 continue;
             }
             if !sorted.groups.get(last).is_some_and(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
                 last = match sorted.groups.iter().position(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
-                    Some(place) => place,
+                    Some(position) => position,
                     None => {
                         let binding = known.get(session, to, row.table).await?;
                         sorted.groups.push(Group::new(binding));
@@ -100,7 +99,7 @@ impl<'a> Sorted<'a> {
         self.changes.row(index as usize).key
     }
 
-    /// Returns the body of change `index`, with its holes filled if it had some.
+    /// Returns the body of change `index`, including the values that [`Sorted::fill`] has added.
     pub fn body(&self, index: u32) -> &[u8] {
         match self.filled.get(&index) {
             Some(filled) => filled,
@@ -108,7 +107,7 @@ impl<'a> Sorted<'a> {
         }
     }
 
-    /// Fills the holes of change `index`. `value` returns the existing row's value in a column.
+    /// Fills in the missing values of change `index`. `value` returns the existing row's value in a column.
     ///
     /// # Errors
     /// Corrupt if the change's body is broken.

@@ -35,7 +35,7 @@ pub struct Feed<'a> {
     pub columns: Vec<FeedColumn<'a>>,
     /// The temporary table that holds the rows, quoted; `None` for array parameters.
     pub temporary: Option<&'a str>,
-    /// Further columns for inserted rows, quoted, each with the one value that all rows get.
+    /// Extra columns for inserts: the quoted name, and the SQL value that every row gets.
     pub constants: &'a [(String, String)],
 }
 
@@ -89,8 +89,8 @@ pub fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
 }
 
 /// Returns the statement that inserts the rows of the feed, and updates all columns of a row whose key exists. With
-/// `sparing`, the statement does not write rows that are already equal.
-pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, sparing: bool) -> String {
+/// `skip_equal`, the statement does not write rows that are already equal.
+pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, skip_equal: bool) -> String {
     let mut out = insert(table, feed, overriding);
     let name = |i: usize| feed.columns[i].name.to_owned();
     let rest: Vec<usize> = (0..feed.columns.len()).filter(|i| !key.contains(i)).collect();
@@ -100,7 +100,7 @@ pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, spa
     }
     let sets = list(rest.iter().copied(), |i| format!("{0} = excluded.{0}", name(i)));
     write!(out, "update set {sets}").expect("a String takes everything");
-    if sparing {
+    if skip_equal {
         let old = list(rest.iter().copied(), |i| format!("t.{}", name(i)));
         let new = list(rest.iter().copied(), |i| format!("excluded.{}", name(i)));
         write!(out, " where ({old}) is distinct from ({new})").expect("a String takes everything");
@@ -127,16 +127,16 @@ pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
     )
 }
 
-/// Returns the statement that reads `columns` of the rows whose keys are in the feed. Its result has the row's place in
-/// the feed, then the columns, each in the requested form.
+/// Returns the statement that reads `columns` of the rows whose keys are in the feed. Its result has the row's number
+/// in the feed, then the columns, each in the requested form.
 pub fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
     let all = 0..feed.columns.len();
-    format!("select s.ord{} from {} join {table} t on {}", told(columns), feed.relation(true), feed.join(all))
+    format!("select s.ord{} from {} join {table} t on {}", select_list(columns), feed.relation(true), feed.join(all))
 }
 
 /// Lists `columns` of table `t` in the requested form, each after a comma. For the text form it uses `format`, because
 /// a cast to text changes the values of some types.
-fn told(columns: &[(&str, Form)]) -> String {
+fn select_list(columns: &[(&str, Form)]) -> String {
     columns.iter().fold(String::new(), |out, (name, form)| match form {
         Form::Binary => format!("{out}, t.{name}"),
         Form::Text => format!("{out}, case when t.{name} is not null then pg_catalog.format('%s', t.{name}) end"),
@@ -144,9 +144,9 @@ fn told(columns: &[(&str, Form)]) -> String {
 }
 
 /// Returns the statement that finds the existing rows that conflict with rows of the feed in a constraint. Its result
-/// has the place of the feed's row, then `columns` of the existing row. `elements` are the constraint's expressions,
+/// has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's expressions,
 /// each with its operator. `within` is the constraint's condition.
-pub fn rivals(
+pub fn conflicts(
     table: &str,
     feed: &Feed<'_>,
     elements: &[(String, String)],
@@ -164,7 +164,7 @@ pub fn rivals(
     format!(
         "select driftless_ord{} from (select driftless_ord, {own} from (select s.ord as driftless_ord, {values} from {}) r{}) n \
          join {table} t on {}",
-        told(columns),
+        select_list(columns),
         feed.relation(true),
         within.map(|within| format!(" where {within}")).unwrap_or_default(),
         joined.join(" and ")
@@ -253,7 +253,7 @@ mod tests {
     fn conflict_query_evaluates_incoming_and_existing_rows() {
         let elements = [("lower(k)".to_owned(), "=".to_owned())];
         assert_eq!(
-            rivals("only x", &feed(None), &elements, Some("v > 0"), &[("\"k\"", Form::Binary)]),
+            conflicts("only x", &feed(None), &elements, Some("v > 0"), &[("\"k\"", Form::Binary)]),
             "select driftless_ord, t.\"k\" from (select driftless_ord, (lower(k)) as driftless_0 \
              from (select s.ord as driftless_ord, s.c0 as \"k\", s.c1::jsonb as \"v\" \
              from unnest($1::bigint[], $2::text[]) with ordinality as s(c0, c1, ord)) r where v > 0) n \

@@ -18,7 +18,7 @@ use crate::model::Table;
 
 /// A column of a table in the destination.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct TargetColumn {
     /// Name, not quoted.
     pub name: String,
     /// Name, quoted.
@@ -57,7 +57,7 @@ pub struct Target {
     /// The table's OID.
     pub oid: u32,
     /// The table's columns.
-    pub places: Vec<Place>,
+    pub columns: Vec<TargetColumn>,
     /// The columns of each unique index that covers all rows and is checked immediately.
     pub unique: Vec<Vec<String>>,
     /// Whether the role may TRUNCATE the table and no foreign key prevents that.
@@ -112,10 +112,10 @@ impl Target {
         if kind != "r" && kind != "p" {
             return Err(Error::config(format!("{}: it is not a table", attempt())));
         }
-        let mut places = Vec::new();
+        let mut columns = Vec::new();
         for row in client.query(COLUMNS, &[&oid]).await.map_err(broken)? {
             let name: String = get(&row, 0)?;
-            places.push(Place {
+            columns.push(TargetColumn {
                 quoted: quote(&name),
                 name,
                 type_sql: get(&row, 1)?,
@@ -136,12 +136,12 @@ impl Target {
         let rows = if kind == "p" { sql.clone() } else { format!("only {sql}") };
         let empty = format!("select not exists (select from {rows})");
         let was_empty = get(&client.query_one(&empty, &[]).await.map_err(broken)?, 0)?;
-        Ok(Some(Self { name: full, sql, rows, oid, places, unique, truncate, was_empty, unlogged }))
+        Ok(Some(Self { name: full, sql, rows, oid, columns, unique, truncate, was_empty, unlogged }))
     }
 
     /// Returns the column `name`.
-    pub fn place(&self, name: &str) -> Option<&Place> {
-        self.places.iter().find(|place| place.name == name)
+    pub fn column(&self, name: &str) -> Option<&TargetColumn> {
+        self.columns.iter().find(|existing| existing.name == name)
     }
 
     /// Whether a unique index has exactly the columns `columns`, in any order.
@@ -152,8 +152,8 @@ impl Target {
     }
 
     /// Lists what keeps rows of the source's table `shape` from being written to this table. Each entry continues a
-    /// sentence that begins with the table's name. `filled` holds further columns, quoted, and the values that they
-    /// get.
+    /// sentence that begins with the table's name. `filled` lists columns that `shape` lacks, but that get a constant
+    /// value: see [`Binding::backfills`].
     pub fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
@@ -164,20 +164,20 @@ impl Target {
             ));
         }
         for column in &shape.columns {
-            match self.place(&column.name) {
+            match self.column(&column.name) {
                 None => out.push(format!("lacks column {:?}", column.name)),
-                Some(place) if place.generated => out
+                Some(existing) if existing.generated => out
                     .push(format!("has a generated column {:?}, which is an ordinary one at the source", column.name)),
-                Some(place) if !column.type_name.is_empty() && !same_type(place, column) => out.push(format!(
+                Some(existing) if !column.type_name.is_empty() && !same_type(existing, column) => out.push(format!(
                     "has column {:?} as {} where the source has {}",
-                    column.name, place.full_type, column.type_name
+                    column.name, existing.full_type, column.type_name
                 )),
                 Some(_) => {}
             }
         }
-        for place in self.places.iter().filter(|place| place.required) {
-            if shape.column(&place.name).is_none() && !filled.iter().any(|(name, _)| *name == place.quoted) {
-                out.push(format!("needs a value for column {:?}, which the source does not have", place.name));
+        for existing in self.columns.iter().filter(|existing| existing.required) {
+            if shape.column(&existing.name).is_none() && !filled.iter().any(|(name, _)| *name == existing.quoted) {
+                out.push(format!("needs a value for column {:?}, which the source does not have", existing.name));
             }
         }
         out
@@ -198,7 +198,7 @@ impl Target {
 }
 
 /// Fails if a table of the stream is unlogged, because a crash of the server empties such a table. Also checks tables
-/// that get no more rows.
+/// that no commit writes to any more.
 ///
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
@@ -214,9 +214,9 @@ pub async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> 
     Ok(())
 }
 
-fn same_type(place: &Place, column: &Column) -> bool {
+fn same_type(existing: &TargetColumn, column: &Column) -> bool {
     // The source prints types with an empty search path. So its `public.mood` may be `mood` at the destination.
-    place.full_type.rsplit('.').next() == column.type_name.rsplit('.').next()
+    existing.full_type.rsplit('.').next() == column.type_name.rsplit('.').next()
 }
 
 /// Says how rows of a source's table are written to the destination's table.
@@ -228,16 +228,16 @@ pub struct Binding {
     pub shape: Arc<Shape>,
     /// The destination's table.
     pub target: Arc<Target>,
-    /// For each column of the source's table, the index of the destination's column in [`Target::places`].
+    /// For each column of the source's table, the index of the destination's column in [`Target::columns`].
     pub map: Vec<usize>,
     /// Whether a unique index covers the table's key. Without one, as during a bulk load, driftless can only insert
     /// rows.
     pub keyed: bool,
     /// Whether an upsert skips existing rows that are already equal.
-    pub sparing: bool,
+    pub skip_equal: bool,
     /// The columns that were added to the source's table after this `shape`, with their values in older rows: see
-    /// [`widen::fillings`].
-    pub fillings: Vec<(String, String)>,
+    /// [`widen::backfills`].
+    pub backfills: Vec<(String, String)>,
 }
 
 impl Binding {
@@ -250,21 +250,21 @@ impl Binding {
         table: &Arc<Table>,
         shape: Arc<Shape>,
         target: Arc<Target>,
-        sparing: bool,
+        skip_equal: bool,
         latest: Option<&Shape>,
     ) -> Result<Self> {
-        let fillings = latest.map_or_else(Vec::new, |latest| widen::fillings(&target, &shape, latest));
-        target.fit(&shape, &fillings)?;
-        let index = |column: &Column| target.places.iter().position(|place| place.name == column.name);
+        let backfills = latest.map_or_else(Vec::new, |latest| widen::backfills(&target, &shape, latest));
+        target.fit(&shape, &backfills)?;
+        let index = |column: &Column| target.columns.iter().position(|existing| existing.name == column.name);
         let map = shape.columns.iter().map(|column| index(column).unwrap_or_default()).collect();
         let key: Vec<&str> = shape.key.iter().map(|&index| shape.columns[index].name.as_str()).collect();
         let keyed = target.has_key(&key);
-        Ok(Self { table: Arc::clone(table), keyed, shape, map, target, sparing, fillings })
+        Ok(Self { table: Arc::clone(table), keyed, shape, map, target, skip_equal, backfills })
     }
 
     /// Returns the destination's column for column `index` of the source's table.
-    pub fn place(&self, index: usize) -> &Place {
-        &self.target.places[self.map[index]]
+    pub fn column(&self, index: usize) -> &TargetColumn {
+        &self.target.columns[self.map[index]]
     }
 
     /// Returns the form of the values in column `index` of the source's table.
@@ -281,37 +281,37 @@ impl Binding {
     /// Returns the forms of the values in `columns` of the source's table. The first `keys` of them come from a row's
     /// key.
     pub fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
-        let form = |(place, &index)| if place < keys { self.key_form(index) } else { self.form(index) };
+        let form = |(position, &index)| if position < keys { self.key_form(index) } else { self.form(index) };
         columns.iter().enumerate().map(form).collect()
     }
 
     /// Returns column `index` of the source's table as a column of a statement's input, whose values are in `form`.
     pub fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
-        let place = self.place(index);
-        FeedColumn { name: &place.quoted, type_sql: &place.type_sql, form }
+        let existing = self.column(index);
+        FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, form }
     }
 
     /// Whether array parameters can hold the values of `columns`.
     pub fn in_arrays(&self, columns: &[usize]) -> bool {
         // Text values always fit: the server casts each element.
-        columns.iter().all(|&index| self.form(index) == Form::Text || self.place(index).in_arrays)
+        columns.iter().all(|&index| self.form(index) == Form::Text || self.column(index).in_arrays)
     }
 
     /// Returns the form in which COPY can write rows into the table itself. `None` if the columns have different forms,
-    /// or if there are `fillings`.
+    /// or if there are `backfills`.
     pub fn one_form(&self) -> Option<Form> {
         let first = self.form(0);
         let same = (1..self.map.len()).all(|index| self.form(index) == first);
-        (same && self.fillings.is_empty()).then_some(first)
+        (same && self.backfills.is_empty()).then_some(first)
     }
 
     /// Whether inserts must override a GENERATED ALWAYS identity.
     pub fn overriding(&self) -> bool {
-        self.map.iter().any(|&place| self.target.places[place].always)
+        self.map.iter().any(|&index| self.target.columns[index].always)
     }
 
     /// Whether ON CONFLICT can set every column outside the key. It cannot set a GENERATED ALWAYS identity.
     pub fn updatable(&self) -> bool {
-        (0..self.map.len()).all(|index| self.shape.key.contains(&index) || !self.place(index).always)
+        (0..self.map.len()).all(|index| self.shape.key.contains(&index) || !self.column(index).always)
     }
 }

@@ -31,7 +31,7 @@ const ATTRIBUTES: &str = "\
 /// Refused if the role may not add them, Config if one may have been renamed; also errors of the source.
 pub async fn renew(destination: &Destination, changes: &Changes) -> Result<bool> {
     let Some(source) = destination.source() else { return Ok(false) };
-    let tables = changes.iter().map(|row| row.table).filter(|table| !table.goes_along());
+    let tables = changes.iter().map(|row| row.table).filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();
     // Use a separate session: a new label is usable only after the transaction that adds it has ended.
     let session = Session::open(destination).await?;
@@ -86,12 +86,12 @@ fn additions(name: &str, labels: &[String], there: &[String]) -> Result<Vec<Stri
     }
     let add = |label: &&String| {
         let before = labels.iter().take_while(|other| other != label).last();
-        let place = match (before, there.first()) {
+        let position = match (before, there.first()) {
             (Some(before), _) => format!(" after {}", literal(before)),
             (None, Some(first)) => format!(" before {}", literal(first)),
             (None, None) => String::new(),
         };
-        format!("alter type {name} add value if not exists {}{place}", literal(label))
+        format!("alter type {name} add value if not exists {}{position}", literal(label))
     };
     Ok(missing.iter().map(add).collect())
 }

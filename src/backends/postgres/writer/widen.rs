@@ -3,7 +3,7 @@
 //! PostgreSQL gives all existing rows the same value in a new column. It stores this value once, in the catalog, so the
 //! stream does not contain it. The column's default may have changed since. The destination's existing rows get the
 //! value when driftless adds the column. Rows that arrive later in the older shape get it when they are written
-//! ([`fillings`]).
+//! ([`backfills`]).
 //!
 //! Invariants: if that value cannot be known, driftless adds nothing. An operator must handle every other difference
 //! between two tables. That includes a column that may only have been renamed.
@@ -15,7 +15,7 @@ use tokio_postgres::error::SqlState;
 use super::destination::Destination;
 use super::locks;
 use super::session::Session;
-use super::target::{Place, Target};
+use super::target::{Target, TargetColumn};
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
 use crate::backends::postgres::shape::{Column, Shape};
@@ -42,7 +42,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
     for (column, older) in additions {
         let attempt = || format!("add column {:?} to table {:?} of the destination", column.name, target.name);
         let sql = add(&target.sql, column, older);
-        if let Err(error) = session.client.batch_execute(&locks::briefly(&sql)).await {
+        if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
                 return Err(Error::transient(format!("{}: another stream has just added it", attempt())));
             }
@@ -54,7 +54,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
             }
             let error = translate(&error, attempt());
             let locked = locks::is_locked(&error);
-            return Err(if locked { locks::used_by_whom(destination, error, &target.sql).await } else { error });
+            return Err(if locked { locks::with_lock_holder(destination, error, &target.sql).await } else { error });
         }
         tracing::info!(table = %target.name, column = %column.name, "added a column of the source to the destination table");
         if column.not_null && older.is_none() {
@@ -66,7 +66,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
             );
         }
     }
-    destination.fits(shape);
+    destination.record_fit(shape);
     Ok(true)
 }
 
@@ -106,12 +106,12 @@ pub fn additions<'s>(
 pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
     let Some(before) = destination.fitted(&target.name) else { return Ok(()) };
     let mut added = shape.columns.iter().filter(|column| before.column(&column.name).is_none()).peekable();
-    if added.peek().is_none() || !added.all(|column| target.place(&column.name).is_some()) {
+    if added.peek().is_none() || !added.all(|column| target.column(&column.name).is_some()) {
         return Ok(());
     }
     let unfilled = unfilled(target, shape, &before);
     if unfilled.is_empty() {
-        destination.fits(shape);
+        destination.record_fit(shape);
         return Ok(());
     }
     Err(Error::position_lost(format!(
@@ -126,28 +126,28 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
 /// destination's older rows.
 pub fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
     let is_unfilled = |column: &&Column| {
-        let differs = |place: &Place| older(column, shape, Some(before)) != Some(place.older.as_deref());
-        before.column(&column.name).is_none() && target.place(&column.name).is_some_and(differs)
+        let differs = |existing: &TargetColumn| older(column, shape, Some(before)) != Some(existing.older.as_deref());
+        before.column(&column.name).is_none() && target.column(&column.name).is_some_and(differs)
     };
     shape.columns.iter().filter(is_unfilled).map(|column| format!("{:?}", column.name)).collect()
 }
 
 fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
-    shape.columns.iter().filter(|column| target.place(&column.name).is_none()).collect()
+    shape.columns.iter().filter(|column| target.column(&column.name).is_none()).collect()
 }
 
-/// Returns an explanation if a column that the destination lacks may be a renamed one. The sign is another column that
-/// the destination has, but the source no longer has. `before` is the source's table when it last matched the
-/// destination's. A column that `before` lacks does not count, because only the destination ever had it.
+/// Returns an explanation if a column that the destination lacks may be a renamed one. driftless suspects a rename if
+/// the destination also has a column that the source no longer has. `before` is the source's table when it last matched
+/// the destination's. A column that `before` lacks does not count, because only the destination ever had it.
 pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
-    let is_left = |place: &&Place| {
-        let had = before.is_none_or(|before| before.column(&place.name).is_some());
-        had && !place.generated && shape.column(&place.name).is_none() && !computed(&place.name)
+    let is_left = |existing: &&TargetColumn| {
+        let had = before.is_none_or(|before| before.column(&existing.name).is_some());
+        had && !existing.generated && shape.column(&existing.name).is_none() && !computed(&existing.name)
     };
-    let left: Vec<&Place> = target.places.iter().filter(is_left).collect();
-    let needed = left.iter().filter(|place| place.required).count();
+    let left: Vec<&TargetColumn> = target.columns.iter().filter(is_left).collect();
+    let needed = left.iter().filter(|existing| existing.required).count();
     if missing.is_empty() || left.is_empty() || target.misfits(shape, &[]).len() > missing.len() + needed {
         return None;
     }
@@ -157,7 +157,7 @@ pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option
          renamed at the source, rename it at the destination too; if not, add the missing column yourself, {THEN}",
         target.name,
         list(missing.iter().map(|column| column.name.as_str()).collect()),
-        list(left.iter().map(|place| place.name.as_str()).collect()),
+        list(left.iter().map(|existing| existing.name.as_str()).collect()),
     ))
 }
 
@@ -195,18 +195,19 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     out
 }
 
-/// Returns the columns that `latest` has and the older `shape` lacks, quoted, each with its value in rows of `shape`.
-/// Leaves out a column if the destination's default gives the same value, or if the value cannot be known.
-pub fn fillings(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
+/// Returns the columns that the source added between `shape` and `latest`: the quoted name, and the SQL value for rows
+/// that still arrive in `shape`. Leaves out a column if the destination's default gives the same value, or if the value
+/// cannot be known.
+pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
-        let Some(place) = target.place(&column.name) else { continue };
+        let Some(existing) = target.column(&column.name) else { continue };
         let value = match older(column, latest, Some(shape)) {
             Some(Some(value)) => ddl::literal(value),
             Some(None) if column.default.is_some() && !column.not_null => "null".to_owned(),
             _ => continue,
         };
-        out.push((place.quoted.clone(), format!("{value}::{}", place.full_type)));
+        out.push((existing.quoted.clone(), format!("{value}::{}", existing.full_type)));
     }
     out
 }
@@ -228,7 +229,7 @@ mod tests {
     }
 
     fn target(names: &[&str]) -> Target {
-        let place = |name: &&str| Place {
+        let existing = |name: &&str| TargetColumn {
             name: (*name).to_owned(),
             quoted: ddl::quote(name),
             type_sql: "integer".into(),
@@ -246,7 +247,7 @@ mod tests {
             sql: "x".into(),
             rows: "only x".into(),
             oid: 1,
-            places: names.iter().map(place).collect(),
+            columns: names.iter().map(existing).collect(),
             unique: Vec::new(),
             truncate: true,
             was_empty: false,
@@ -281,7 +282,7 @@ mod tests {
         now.columns[1].older = Some("5".into());
         assert_eq!(unfilled(&target, &now, &before), ["\"c\""]);
         assert_eq!(unfilled(&target, &now, &now), [""; 0], "the column is not new");
-        target.places[1].older = Some("5".into());
+        target.columns[1].older = Some("5".into());
         assert_eq!(unfilled(&target, &now, &before), [""; 0], "the sink added the column with the same default");
     }
 
@@ -326,9 +327,9 @@ mod tests {
         let (old, mut new) = (shape(&["a"]), shape(&["a", "b", "c", "d"]));
         new.columns[1].older = Some("5".into());
         new.columns[2].default = Some("0".into());
-        let found = fillings(&target(&["a", "b", "c", "d"]), &old, &new);
+        let found = backfills(&target(&["a", "b", "c", "d"]), &old, &new);
         let filling = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert_eq!(found, [filling("\"b\"", "'5'::integer"), filling("\"c\"", "null::integer")]);
-        assert_eq!(fillings(&target(&["a"]), &old, &new), []);
+        assert_eq!(backfills(&target(&["a"]), &old, &new), []);
     }
 }

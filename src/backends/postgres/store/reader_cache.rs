@@ -10,10 +10,10 @@ use std::sync::{Mutex, PoisonError};
 use crate::model::Position;
 
 /// LIMIT: readers that are kept, each with its own session. The engine reads eight ranges at a time.
-pub const KEPT: usize = 8;
+pub const MAX_READERS: usize = 8;
 
 /// The kept readers; the most recently used is last.
-pub struct Kept<T>(Mutex<VecDeque<Open<T>>>);
+pub struct ReaderCache<T>(Mutex<VecDeque<Open<T>>>);
 
 struct Open<T> {
     range: String,
@@ -22,7 +22,7 @@ struct Open<T> {
     what: T,
 }
 
-impl<T> Kept<T> {
+impl<T> ReaderCache<T> {
     pub fn new() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
@@ -39,7 +39,7 @@ impl<T> Kept<T> {
     /// Keeps a reader for the next page of its range. `at` is the position of the last row that it has read.
     pub fn keep(&self, range: &str, at: Position, what: T) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() == KEPT {
+        if all.len() == MAX_READERS {
             all.pop_front();
         }
         all.push_back(Open { range: range.to_owned(), at, what });
@@ -57,26 +57,26 @@ mod tests {
 
     #[test]
     fn kept_reader_is_used_only_at_its_position() {
-        let kept = Kept::new();
-        kept.keep("t/..", Position::at("b"), 1);
-        assert_eq!(kept.take("u/..", &Position::at("b")), None);
-        assert_eq!(kept.take("t/..", &Position::at("b")), Some(1));
-        assert_eq!(kept.take("t/..", &Position::at("b")), None, "the reader was already taken");
-        kept.keep("t/..", Position::at("b"), 2);
-        assert_eq!(kept.take("t/..", &Position::at("a")), None);
-        assert_eq!(kept.take("t/..", &Position::at("b")), None, "the reader belonged to an abandoned scan");
-        kept.keep("t/..", Position::at("b"), 3);
-        kept.end("t/..");
-        assert_eq!(kept.take("t/..", &Position::at("b")), None, "another scan has begun");
+        let cache = ReaderCache::new();
+        cache.keep("t/..", Position::at("b"), 1);
+        assert_eq!(cache.take("u/..", &Position::at("b")), None);
+        assert_eq!(cache.take("t/..", &Position::at("b")), Some(1));
+        assert_eq!(cache.take("t/..", &Position::at("b")), None, "the reader was already taken");
+        cache.keep("t/..", Position::at("b"), 2);
+        assert_eq!(cache.take("t/..", &Position::at("a")), None);
+        assert_eq!(cache.take("t/..", &Position::at("b")), None, "the reader belonged to an abandoned scan");
+        cache.keep("t/..", Position::at("b"), 3);
+        cache.end("t/..");
+        assert_eq!(cache.take("t/..", &Position::at("b")), None, "another scan has begun");
     }
 
     #[test]
     fn least_recently_used_reader_is_dropped_first() {
-        let kept = Kept::new();
-        for range in 0..=KEPT {
-            kept.keep(&range.to_string(), Position::at("a"), range);
+        let cache = ReaderCache::new();
+        for range in 0..=MAX_READERS {
+            cache.keep(&range.to_string(), Position::at("a"), range);
         }
-        assert_eq!(kept.take("0", &Position::at("a")), None);
-        assert_eq!(kept.take("1", &Position::at("a")), Some(1));
+        assert_eq!(cache.take("0", &Position::at("a")), None);
+        assert_eq!(cache.take("1", &Position::at("a")), Some(1));
     }
 }

@@ -1,9 +1,9 @@
 //! Writes and reads positions in the history of a cluster. A position is a revision. The name of the partition contains
 //! the cluster's identity.
 //!
-//! A revision is a whole transaction, so a position never points into the middle of one. Renewals of leases have no
-//! revision. So after a renewal, the position is the last revision and the time at which the stream read the lease. All
-//! numbers have a fixed width, so that byte order is the order of events. Pure.
+//! A revision is a whole transaction, so a position is never inside a transaction. Renewals of leases have no revision.
+//! So after a renewal, the position is the last revision and the time at which the stream read the lease. All numbers
+//! have a fixed width, so that byte order is the order of events. Pure.
 
 use crate::error::{Error, Result};
 use crate::model::{Micros, PartitionId, Position};
@@ -18,8 +18,8 @@ pub fn position(revision: i64) -> Position {
     Position::at(format!("{revision:019}"))
 }
 
-/// Returns the position after the renewed leases that were read at the time `at`. It lies between `revision` and the
-/// next one.
+/// Returns the position of a lease renewal that was read at the time `at`. It sorts between `revision` and the next
+/// revision.
 pub fn between(revision: i64, at: Micros) -> Position {
     Position::at(format!("{revision:019}+{at:019}"))
 }

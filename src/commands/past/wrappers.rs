@@ -10,10 +10,10 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::{Fut, Source, Tail};
 use crate::store::{Range, Stamp, Store};
 
-/// Wraps a journal's past as a source. A gap ends the pipeline, because the past has no current rows for a resync.
-pub(super) struct Firm(pub(super) Arc<dyn Source>);
+/// Wraps a source so that a gap ends the pipeline. A replay or restore has no current rows for a resync.
+pub(super) struct NoResync(pub(super) Arc<dyn Source>);
 
-impl Source for Firm {
+impl Source for NoResync {
     fn head(&self) -> Fut<'_, Checkpoint> {
         self.0.head()
     }
@@ -44,18 +44,18 @@ impl Source for Firm {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
-            let tail = self.0.tail(from, pool).await.map_err(firmly)?;
-            Ok(Box::new(FirmTail(tail)) as Box<dyn Tail>)
+            let tail = self.0.tail(from, pool).await.map_err(reject_gap)?;
+            Ok(Box::new(NoResyncTail(tail)) as Box<dyn Tail>)
         })
     }
 }
 
-struct FirmTail(Box<dyn Tail>);
+struct NoResyncTail(Box<dyn Tail>);
 
-impl Tail for FirmTail {
+impl Tail for NoResyncTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         let next = self.0.next();
-        Box::pin(async move { next.await.map_err(firmly) })
+        Box::pin(async move { next.await.map_err(reject_gap) })
     }
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
@@ -63,14 +63,14 @@ impl Tail for FirmTail {
     }
 }
 
-fn firmly(error: Error) -> Error {
+fn reject_gap(error: Error) -> Error {
     if error.fault() == Fault::PositionLost { Error::rejected(error.to_string()) } else { error }
 }
 
 /// Wraps a destination that may hold other data. The stream must not remove any of that data.
-pub(super) struct Guest(pub(super) Arc<dyn Sink>);
+pub(super) struct KeepExisting(pub(super) Arc<dyn Sink>);
 
-impl Sink for Guest {
+impl Sink for KeepExisting {
     fn limits(&self) -> Limits {
         self.0.limits()
     }
@@ -82,7 +82,7 @@ impl Sink for Guest {
     fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
         Box::pin(async move {
             let record = self.0.inspect(stream).await?;
-            // If `foreign` were set, the engine would compare both sides. But the past has no current rows to compare.
+            // If `foreign` were set, the engine would compare both sides. But a journal has no current rows to compare.
             Ok(record.map(|record| StreamRecord { foreign: false, ..record }))
         })
     }
@@ -99,7 +99,7 @@ impl Sink for Guest {
         self.0.prepare(tables, load)
     }
 
-    /// Fails if the destination has lost a table: the journal's past lacks the rows to fill it again.
+    /// Fails if the destination has lost a table: a replay or restore lacks the rows to fill it again.
     fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
         Box::pin(async {
             let lost = self.0.lost(tables).await?;
@@ -129,9 +129,9 @@ impl Sink for Guest {
 
 /// Wraps a destination's store and returns no ranges, so that the engine never scans data that the stream did not
 /// write.
-pub(super) struct Unwalked(pub(super) Arc<dyn Store>);
+pub(super) struct NoScan(pub(super) Arc<dyn Store>);
 
-impl Store for Unwalked {
+impl Store for NoScan {
     fn begin(&self) -> Fut<'_, ()> {
         self.0.begin()
     }

@@ -1,4 +1,4 @@
-//! Creates tables on trial, to find out what the destination's server refuses.
+//! Creates tables in a dry run, to find out what the destination's server refuses.
 //!
 //! A default, an index or a type may need a function or an extension that the destination lacks. To find that out
 //! before the first row is copied, driftless creates the empty tables with everything that belongs to them, and rolls
@@ -28,10 +28,10 @@ const MEND: &str = "create what is missing in the destination, or load the sourc
 ///
 /// # Errors
 /// Only errors for which a retry may help.
-pub async fn rehearse(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
+pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(AT_ONCE) {
-        run(session, "begin", "begin to create tables on trial").await?;
+        run(session, "begin", "begin a dry run of creating tables").await?;
         for shape in tables {
             let attempt = format!("create table {:?} in the destination", shape.full_name());
             run(session, "savepoint driftless", &attempt).await?;
@@ -41,7 +41,7 @@ pub async fn rehearse(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Fi
             };
             match made {
                 Ok(()) => run(session, "release driftless", &attempt).await?,
-                Err(error) if error.fault().passes() => return Err(error),
+                Err(error) if error.fault().is_transient() => return Err(error),
                 Err(error) => {
                     run(session, "rollback to driftless", &attempt).await?;
                     let is_right = error.code() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code());
@@ -50,7 +50,7 @@ pub async fn rehearse(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Fi
                 }
             }
         }
-        run(session, "rollback", "remove tables that were created on trial").await?;
+        run(session, "rollback", "roll back the dry run of creating tables").await?;
     }
     Ok(refused)
 }

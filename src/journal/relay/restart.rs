@@ -1,8 +1,8 @@
-//! Restarts a failed capture. A stream that opens does so too, but none opens during a first copy, which may take
-//! hours. In that time the source could forget changes.
+//! Restarts a failed capture. Opening a tail restarts it too, but a pipeline opens no tail during its first copy. That
+//! copy may take hours, and meanwhile the source could discard changes.
 //!
-//! It retries only after errors that may pass by themselves, and continues where the journal ends. If the source no
-//! longer has the next changes, it gives up. Then the next stream that asks starts a capture after a gap.
+//! The task retries only after temporary errors, and continues where the journal ends. If the source no longer has the
+//! next changes, it gives up. The next stream that needs the journal then records a gap and starts a capture.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,15 +15,15 @@ use crate::error::{Error, Fault};
 const PAUSE: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
 
 fn can_pass(error: &Error) -> bool {
-    error.fault().may_pass() || error.fault() == Fault::StageLost
+    error.fault().is_recoverable() || error.fault() == Fault::StageLost
 }
 
 /// Whenever the capture fails, logs why and starts another one. Returns when the relay is stopped, when another caller
 /// has started a capture, or after an error that a retry cannot fix.
 pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>) {
-    let mut told = String::new();
+    let mut last_logged = String::new();
     loop {
-        hub.over().await;
+        hub.wait_for_end().await;
         let Some(mut error) = hub.ended() else { return };
         hub = loop {
             let text = error.to_string();
@@ -35,13 +35,13 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>) {
                 );
                 return;
             }
-            if text != told {
+            if text != last_logged {
                 tracing::warn!(journal = name, error = text, "reading the source into the journal failed; retrying");
-                told = text;
+                last_logged = text;
             }
             tokio::time::sleep(PAUSE).await;
             let Some(relay) = relay.upgrade() else { return };
-            match relay.go_on(&hub).await {
+            match relay.restart_capture(&hub).await {
                 Ok(Some(begun)) => break begun,
                 Ok(None) => return,
                 Err(again) => error = again,

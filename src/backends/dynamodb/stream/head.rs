@@ -1,9 +1,9 @@
-//! Decides when a requested head is known. The *head* is the position after the last record that existed at the time of
-//! the request. Pure: the caller passes the times.
+//! Decides when the reader can answer a request for the head. The *head* is the position after the last record that
+//! existed at the time of the request. Pure: the caller passes the times.
 //!
-//! The service does not tell where an open shard ends, and a shard allows too few readers to open another one for this.
-//! So the running reader finds out. It has *passed* a shard when it has read all records that existed at the time of
-//! the request. That is known in one of two cases:
+//! DynamoDB does not report where an open shard ends, and allows too few readers for a second one that only looks for
+//! the end. So the running reader finds the head. It has *passed* a shard when it has read all records that existed at
+//! the time of the request. That is known in one of two cases:
 //! - The last two pages were empty, and both were requested at least `stream_settle` after the request for the head. By
 //!   then, all older records were readable.
 //! - A record was made later than the request, by the service's own clock. This is the usual case for a shard that is
@@ -11,8 +11,8 @@
 //!
 //! If a shard has ended, the reader must pass its children instead.
 //!
-//! Pages are also empty where nothing was written for a while, and records may follow them. So the longer ago the last
-//! record was made, the more empty pages must come in a row.
+//! DynamoDB also returns empty pages for idle periods in the middle of a shard. So the older the last record is, the
+//! more empty pages in a row are required.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::breaks;
-use super::place::Place;
+use super::offset::Offset;
 
 /// A request for a head that was not answered yet.
 #[derive(Debug)]
-pub struct Question {
+pub struct PendingHead {
     /// Only pages that are requested after this time count.
     from: Instant,
     settle: Duration,
@@ -33,9 +33,9 @@ pub struct Question {
     passed: BTreeSet<String>,
 }
 
-/// What one page tells about its shard.
+/// The times of one page. They show whether the reader has caught up with the shard.
 #[derive(Clone, Copy, Debug)]
-pub struct Told {
+pub struct PageTimes {
     /// When the page was requested.
     pub asked: Instant,
     /// The service's time when it answered, in seconds.
@@ -50,11 +50,11 @@ pub struct Told {
 /// LIMIT: after this many empty pages in a row, driftless assumes that the shard has no more records. The service does
 /// not say how many empty pages may come before a record. A shard takes records for four hours, so the limit allows one
 /// empty page for each twelve minutes.
-const RUN: u32 = 20;
+const MAX_EMPTY_PAGES: u32 = 20;
 
 /// Counts the empty pages of a shard since its last record.
 #[derive(Clone, Copy, Debug)]
-pub struct Calm {
+pub struct EmptyPages {
     /// No record that was read is newer than this second of the service's clock.
     since: i64,
     /// How many pages in a row were empty since then.
@@ -63,16 +63,16 @@ pub struct Calm {
     last: Option<Instant>,
 }
 
-impl Calm {
+impl EmptyPages {
     /// Begins to count after a record that was made in the second `second`, or at the beginning of a shard.
     pub fn since(second: i64) -> Self {
         Self { since: second, pages: 0, last: None }
     }
 
-    /// Begins to count at a new iterator after `place`. If no record was read yet, [`RUN`] empty pages are needed,
-    /// because it is unknown when the shard began.
-    pub fn behind(place: &Place) -> Self {
-        Self::since(if place.is_begin() { 0 } else { place.seen() })
+    /// Begins to count at a new iterator after `offset`. If no record was read yet, [`MAX_EMPTY_PAGES`] empty pages are
+    /// needed, because it is unknown when the shard began.
+    pub fn behind(offset: &Offset) -> Self {
+        Self::since(if offset.is_begin() { 0 } else { offset.seen() })
     }
 
     /// Notes an empty page that was requested at `asked`. If enough pages in a row were empty, returns the time at
@@ -80,21 +80,21 @@ impl Calm {
     pub fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
         let before = self.last.replace(asked);
-        before.filter(|_| self.is_over(second))
+        before.filter(|_| self.is_enough(second))
     }
 
     /// Whether enough pages in a row were empty: two, and one more for each minute since the last record, up to
-    /// [`RUN`]. `second` is the service's time.
-    pub fn is_over(&self, second: Option<i64>) -> bool {
+    /// [`MAX_EMPTY_PAGES`]. `second` is the service's time.
+    pub fn is_enough(&self, second: Option<i64>) -> bool {
         let minutes = second.map_or(i64::MAX, |second| second.saturating_sub(self.since).max(0) / 60);
-        let most = if breaks("runs_of_empty_pages") { 2 } else { RUN };
+        let most = if breaks("runs_of_empty_pages") { 2 } else { MAX_EMPTY_PAGES };
         let run = u32::try_from(minutes).unwrap_or(most).saturating_add(2).min(most);
         self.pages >= run
     }
 }
 
-impl Question {
-    /// Notes a request for the head at the time `asked`. Records take `settle` to become readable.
+impl PendingHead {
+    /// Starts to track a request for the head, made at the time `asked`. Records take `settle` to become readable.
     pub fn new(asked: Instant, settle: Duration) -> Self {
         Self { from: asked + settle, settle, second: None, passed: BTreeSet::new() }
     }
@@ -104,29 +104,29 @@ impl Question {
         self.from
     }
 
-    /// Notes what a page tells about `shard`.
-    pub fn page(&mut self, shard: &str, told: &Told) {
-        if told.asked + self.settle >= self.from && self.second.is_none() {
-            self.second = told.second;
+    /// Marks `shard` as passed if this page shows that the reader has caught up with it.
+    pub fn page(&mut self, shard: &str, times: &PageTimes) {
+        if times.asked + self.settle >= self.from && self.second.is_none() {
+            self.second = times.second;
         }
-        let is_quiet = told.quiet.is_some_and(|before| before >= self.from);
+        let is_quiet = times.quiet.is_some_and(|before| before >= self.from);
         let settle = i64::try_from(self.settle.as_secs()).unwrap_or(i64::MAX).saturating_add(1);
         let is_later =
-            self.second.zip(told.newest).is_some_and(|(asked, newest)| newest > asked.saturating_add(settle));
+            self.second.zip(times.newest).is_some_and(|(asked, newest)| newest > asked.saturating_add(settle));
         if is_quiet || is_later {
             self.passed.insert(shard.to_owned());
         }
     }
 
-    /// Notes that `shard` continues `parent`. If the reader has passed the parent, all records of `shard` are newer
-    /// than the request.
+    /// Marks the child `shard` as passed if its `parent` is, because all records of the child are then newer than the
+    /// request.
     pub fn follows(&mut self, shard: &str, parent: &str) {
         if self.passed.contains(parent) {
             self.passed.insert(shard.to_owned());
         }
     }
 
-    /// Whether the reader has passed a shard.
+    /// Whether the reader has read all records that `shard` had at the time of the request.
     pub fn has_passed(&self, shard: &str) -> bool {
         self.passed.contains(shard)
     }
@@ -138,64 +138,66 @@ mod tests {
 
     const SETTLE: Duration = Duration::from_secs(2);
 
-    fn told(asked: Instant, second: i64, newest: Option<i64>, quiet: Option<Instant>) -> Told {
-        Told { asked, second: Some(second), newest, quiet }
+    fn times(asked: Instant, second: i64, newest: Option<i64>, quiet: Option<Instant>) -> PageTimes {
+        PageTimes { asked, second: Some(second), newest, quiet }
     }
 
     #[test]
     fn only_late_empty_pages_prove_that_a_shard_has_passed() {
         let now = Instant::now();
-        let mut question = Question::new(now, SETTLE);
+        let mut pending = PendingHead::new(now, SETTLE);
         let late = now + SETTLE;
-        question.page("a", &told(now, 100, None, Some(now)));
-        question.page("a", &told(late, 102, None, Some(now)));
-        question.page("a", &told(late, 102, None, None));
-        assert!(!question.has_passed("a"));
-        question.page("a", &told(late, 102, None, Some(late)));
-        assert!(question.has_passed("a") && !question.has_passed("b"));
+        pending.page("a", &times(now, 100, None, Some(now)));
+        pending.page("a", &times(late, 102, None, Some(now)));
+        pending.page("a", &times(late, 102, None, None));
+        assert!(!pending.has_passed("a"));
+        pending.page("a", &times(late, 102, None, Some(late)));
+        assert!(pending.has_passed("a") && !pending.has_passed("b"));
     }
 
     #[test]
     fn older_last_record_requires_more_empty_pages() {
         let now = Instant::now();
-        let pages = |mut calm: Calm, second: Option<i64>| {
-            let page = |_: &u32| calm.page(now, second).is_some();
+        let pages = |mut empty_pages: EmptyPages, second: Option<i64>| {
+            let page = |_: &u32| empty_pages.page(now, second).is_some();
             (1..100).find(page).unwrap()
         };
-        let record = |second| Calm::behind(&Place::after("17", second).unwrap());
-        for (ago, expected) in [(0, 2), (59, 2), (60, 3), (600, 12), (3_600, RUN), (90_000, RUN)] {
+        let record = |second| EmptyPages::behind(&Offset::after("17", second).unwrap());
+        for (ago, expected) in
+            [(0, 2), (59, 2), (60, 3), (600, 12), (3_600, MAX_EMPTY_PAGES), (90_000, MAX_EMPTY_PAGES)]
+        {
             assert_eq!(pages(record(100_000 - ago), Some(100_000)), expected, "{ago}");
         }
         assert_eq!(pages(record(100_001), Some(100_000)), 2, "two pages must be enough after a record from the future");
-        assert_eq!(pages(record(100_000), None), RUN);
+        assert_eq!(pages(record(100_000), None), MAX_EMPTY_PAGES);
         // A shard's first record may lie anywhere after its beginning.
-        assert_eq!(pages(Calm::behind(&Place::begin(100_000)), Some(100_000)), RUN);
-        assert_eq!(pages(Calm::since(100_000), Some(100_000)), 2);
+        assert_eq!(pages(EmptyPages::behind(&Offset::begin(100_000)), Some(100_000)), MAX_EMPTY_PAGES);
+        assert_eq!(pages(EmptyPages::since(100_000), Some(100_000)), 2);
     }
 
     #[test]
     fn descendants_of_a_passed_shard_have_passed() {
         let now = Instant::now();
-        let mut question = Question::new(now, SETTLE);
-        question.page("a", &told(now + SETTLE, 102, None, Some(now + SETTLE)));
-        question.follows("b", "a");
-        question.follows("c", "b");
-        question.follows("y", "x");
-        assert!(question.has_passed("c") && !question.has_passed("y"));
+        let mut pending = PendingHead::new(now, SETTLE);
+        pending.page("a", &times(now + SETTLE, 102, None, Some(now + SETTLE)));
+        pending.follows("b", "a");
+        pending.follows("c", "b");
+        pending.follows("y", "x");
+        assert!(pending.has_passed("c") && !pending.has_passed("y"));
     }
 
     #[test]
     fn busy_shard_has_passed_once_it_brings_newer_records() {
         let now = Instant::now();
-        let mut question = Question::new(now, SETTLE);
+        let mut pending = PendingHead::new(now, SETTLE);
         // This page was requested before the head, so its clock tells nothing.
-        question.page("a", &told(now - SETTLE, 90, Some(99), None));
-        question.page("a", &told(now, 100, Some(100), None));
+        pending.page("a", &times(now - SETTLE, 90, Some(99), None));
+        pending.page("a", &times(now, 100, Some(100), None));
         for newest in 101..=103 {
-            question.page("a", &told(now, newest, Some(newest), None));
-            assert!(!question.has_passed("a"), "{newest}");
+            pending.page("a", &times(now, newest, Some(newest), None));
+            assert!(!pending.has_passed("a"), "{newest}");
         }
-        question.page("a", &told(now, 104, Some(104), None));
-        assert!(question.has_passed("a"));
+        pending.page("a", &times(now, 104, Some(104), None));
+        assert!(pending.has_passed("a"));
     }
 }

@@ -1,4 +1,4 @@
-//! Converts shards to partitions, and places in a shard to positions of a checkpoint. Pure.
+//! Converts shards to partitions, and offsets in a shard to positions of a checkpoint. Pure.
 //!
 //! A partition's name is `dynamodb/<stream's ARN>/<shard>`. The ARN names the region, the account, the table and the
 //! time at which the stream was turned on. So a new stream has new partitions.
@@ -9,8 +9,8 @@
 //! their order.
 //!
 //! Before the first record, the sequence number is zero. That position is still after [`Position::Start`], which means
-//! that some lane does not know the shard. The time then shows whether driftless can continue: if it is less than a day
-//! ago, the service has deleted no record of the shard.
+//! that some lane does not know the shard. The time in that position shows whether driftless can continue: if it is
+//! less than a day ago, the service has deleted no record of the shard.
 
 use crate::error::{Error, Result};
 use crate::model::{PartitionId, Position};
@@ -29,20 +29,21 @@ const KIND: &str = "dynamodb/";
 
 /// A position in a shard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Offset {
     /// The sequence number of the last record that was read, padded with zeros.
     number: [u8; DIGITS],
     seen: i64,
 }
 
-impl Place {
-    /// Returns the place before the first record. `seen` is a Unix time in seconds: the reader has read everything that
-    /// was written before that time.
+impl Offset {
+    /// Returns the offset before the first record. `seen` is a Unix time in seconds: the reader has read everything
+    /// that was written before that time.
     pub fn begin(seen: i64) -> Self {
         Self { number: [b'0'; DIGITS], seen: seen.clamp(0, LATEST) }
     }
 
-    /// Returns the place after the record with the sequence number `number`, which was made in the second `seen`.
+    /// Returns the offset after the record with the sequence number `number`. `seen` is the record's creation time, in
+    /// seconds since the Unix epoch.
     ///
     /// # Errors
     /// Corrupt if `number` is not a sequence number.
@@ -51,9 +52,9 @@ impl Place {
         if digits.is_empty() || digits.len() > DIGITS || !digits.iter().all(u8::is_ascii_digit) {
             return Err(Error::corrupt("read a record of the table's stream: its sequence number is not valid"));
         }
-        let mut place = Self::begin(seen);
-        place.number[DIGITS - digits.len()..].copy_from_slice(digits);
-        Ok(place)
+        let mut offset = Self::begin(seen);
+        offset.number[DIGITS - digits.len()..].copy_from_slice(digits);
+        Ok(offset)
     }
 
     /// Returns the sequence number in the form that the service accepts; `None` before the first record.
@@ -62,7 +63,7 @@ impl Place {
         (!digits.is_empty()).then(|| format!("{digits:0>SHORTEST$}"))
     }
 
-    /// Whether this place is after `before` by its sequence number, whatever the times say.
+    /// Whether this offset has a higher sequence number than `before`. Ignores the times.
     pub fn follows(&self, before: &Self) -> bool {
         self.number > before.number
     }
@@ -73,7 +74,7 @@ impl Place {
     }
 
     fn digits(&self) -> &str {
-        std::str::from_utf8(&self.number).expect("a place holds digits only")
+        std::str::from_utf8(&self.number).expect("an offset holds digits only")
     }
 
     /// Returns the Unix time, in seconds, up to which the reader has read everything.
@@ -81,7 +82,7 @@ impl Place {
         self.seen
     }
 
-    /// Converts the place to a position of a checkpoint.
+    /// Converts the offset to a position of a checkpoint.
     pub fn position(&self) -> Position {
         Position::at(format!("{}/{:0SECONDS$}", self.digits(), self.seen))
     }
@@ -135,49 +136,49 @@ mod tests {
 
     #[test]
     fn position_encoding_is_stable() {
-        let place = Place::after("100000000003498069978", 1_775_044_800).unwrap();
+        let offset = Offset::after("100000000003498069978", 1_775_044_800).unwrap();
         let text = "@0000000000000000000100000000003498069978/001775044800";
-        assert_eq!(place.position().to_string(), text);
-        assert_eq!(Place::read(&text.parse().unwrap()).unwrap(), Some(place));
+        assert_eq!(offset.position().to_string(), text);
+        assert_eq!(Offset::read(&text.parse().unwrap()).unwrap(), Some(offset));
         let begin = "@0000000000000000000000000000000000000000/001775044800";
-        assert_eq!(Place::begin(1_775_044_800).position().to_string(), begin);
+        assert_eq!(Offset::begin(1_775_044_800).position().to_string(), begin);
     }
 
     #[test]
     fn sequence_numbers_keep_the_services_format() {
         for text in ["100000000003498069978", "9999999999999999999999999999999999999999", "000000000000000000017"] {
-            assert_eq!(Place::after(text, 0).unwrap().number().as_deref(), Some(text));
+            assert_eq!(Offset::after(text, 0).unwrap().number().as_deref(), Some(text));
         }
-        assert_eq!(Place::begin(7).number(), None);
+        assert_eq!(Offset::begin(7).number(), None);
         for broken in ["", "0", "00", "-1", "1e3", "99999999999999999999999999999999999999999", "١"] {
-            assert!(Place::after(broken, 0).is_err(), "{broken}");
+            assert!(Offset::after(broken, 0).is_err(), "{broken}");
         }
     }
 
     #[test]
     fn foreign_positions_are_refused() {
-        assert_eq!(Place::read(&Position::Start).unwrap(), None);
+        assert_eq!(Offset::read(&Position::Start).unwrap(), None);
         for broken in ["", "1", "0/0", "00000000/0153B248", "\u{ff}"] {
-            assert!(broken.is_empty() || Place::read(&Position::at(broken)).is_err(), "{broken}");
+            assert!(broken.is_empty() || Offset::read(&Position::at(broken)).is_err(), "{broken}");
         }
-        assert!(Place::read(&Position::End).is_err());
+        assert!(Offset::read(&Position::End).is_err());
     }
 
     proptest! {
         #[test]
         fn positions_sort_by_sequence_number(a in 1u128.., b in 1u128.., at in 0i64..2_000_000_000) {
-            let place = |number: u128| Place::after(&format!("{number:021}"), at).unwrap();
-            let (one, two) = (place(a), place(b));
+            let offset = |number: u128| Offset::after(&format!("{number:021}"), at).unwrap();
+            let (one, two) = (offset(a), offset(b));
             prop_assert_eq!(one.position().cmp(&two.position()), a.cmp(&b));
             prop_assert_eq!(one.cmp(&two), a.cmp(&b));
-            prop_assert!(Position::Start < Place::begin(at).position() && Place::begin(at).position() < one.position());
-            prop_assert_eq!(Place::read(&one.position()).unwrap(), Some(one));
+            prop_assert!(Position::Start < Offset::begin(at).position() && Offset::begin(at).position() < one.position());
+            prop_assert_eq!(Offset::read(&one.position()).unwrap(), Some(one));
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
-            drop(Place::read(&Position::at(&bytes)));
-            drop(Place::after(&String::from_utf8_lossy(&bytes), 0));
+            drop(Offset::read(&Position::at(&bytes)));
+            drop(Offset::after(&String::from_utf8_lossy(&bytes), 0));
         }
     }
 }

@@ -30,7 +30,7 @@ const NEIGHBOUR: &str = "\
 ///
 /// # Errors
 /// Config if the table belongs to another stream.
-pub async fn hold(session: &Session, claim: &Claim, known: bool) -> Result<bool> {
+pub async fn take_table(session: &Session, claim: &Claim, known: bool) -> Result<bool> {
     let (client, stream) = (&session.client, claim.stream.as_str());
     let broken = |error| translate(&error, format!("claim lane {} of stream {stream}", claim.lane));
     // After the lock is granted, the next statement sees what the previous claim has written.
@@ -46,8 +46,8 @@ pub async fn hold(session: &Session, claim: &Claim, known: bool) -> Result<bool>
     Ok(true)
 }
 
-/// Fails if a stream other than a sibling writes to the table `kv` that `claim` needs for a new stream. driftless'
-/// tables must exist.
+/// Fails if another stream already writes to the table `kv`. Streams that apply partitions of the same topic do not
+/// count. Schema `driftless` and its tables must exist.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.

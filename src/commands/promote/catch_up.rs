@@ -1,4 +1,4 @@
-//! Brings the last changes into the copies. If the source answers, also compares both sides.
+//! Lets the copies catch up before a promotion. If the source answers, also compares both sides.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +22,12 @@ use crate::telemetry::waits::waiting;
 const ANSWER: Duration = Duration::from_secs(5);
 /// LIMIT: how long a running process may take to finish its writes, and how long a copy may make no progress while its
 /// source answers.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: how long a copy may make no progress while its pipeline reads the journal. A journal that ends before the
 /// copy's last resync has no new changes for the copy.
-const JOURNAL: Duration = Duration::from_secs(10);
-/// Pause between two looks at a status or a lock.
-const LOOK: Duration = Duration::from_millis(50);
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to poll a status or a lock.
+const POLL: Duration = Duration::from_millis(50);
 
 /// Stops the processes of this machine that run the pipelines, or other pipelines with the same journal.
 ///
@@ -45,14 +45,14 @@ pub async fn stop_others(config: &Config) -> Result<()> {
     }
     let begun = Instant::now();
     while let Some(local) = all.iter().find(|local| local.lock_journal().is_err()) {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             return Err(Error::config(format!(
                 "promote: a process still writes the journal in {}; stop the service, or `driftless capture`, and try \
                  again",
                 local.dir().display()
             )));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
     Ok(())
 }
@@ -64,13 +64,13 @@ pub async fn stop_others(config: &Config) -> Result<()> {
 /// Transient, if the process does not end.
 pub async fn own(local: &Local) -> Result<Ownership> {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < TIMEOUT {
         if let Some(ownership) = owner::acquire(local)? {
             return Ok(ownership);
         }
         // If the process does not answer, it may be about to end.
         drop(control::ask(local, Request::Stop, ANSWER).await);
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
     let file = local.file("owner");
     Err(Error::transient(format!(
@@ -82,7 +82,7 @@ pub async fn own(local: &Local) -> Result<Ownership> {
 
 /// What a copy must have before it may be promoted.
 enum Goal {
-    /// Everything up to the newest head, after the source has reported this many. Earlier heads may be out of date.
+    /// All changes up to the newest head, once the source has reported this many heads. Earlier heads may be stale.
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
@@ -94,17 +94,17 @@ impl Goal {
             Self::Head(heads) => {
                 status.consistent && status.heads >= *heads && status.lag.is_some_and(|lag| lag.is_zero())
             }
-            Self::Journal(end) => status.frontier.covers_what_goes_on(end),
+            Self::Journal(end) => status.frontier.covers_open_partitions(end),
         }
     }
 }
 
-/// Runs the pipelines until each copy has everything that can still arrive and, if its source answers, equals the
-/// source. Does not compare audit events. Returns whether any pipeline had to run.
+/// Runs the pipelines until each copy has all changes that are still available. If a source answers, also compares it
+/// with its copy, except for audit events. Returns whether any pipeline had to run.
 ///
 /// # Errors
 /// Transient, if a copy makes no progress. Config, if a copy differs from its source.
-pub async fn bring_over(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<bool> {
+pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<bool> {
     let (mut goals, mut has_everything) = (Vec::new(), true);
     for (pipeline, receipt) in config.pipelines.iter().zip(&mut *receipts) {
         goals.push(match receipt.source {
@@ -120,7 +120,7 @@ pub async fn bring_over(config: &Arc<Config>, receipts: &mut [Receipt]) -> Resul
         });
         let record = status::inspect(&Route::open(config, pipeline)?).await?;
         let frontier = record.map(|record| record.frontier()).unwrap_or_default();
-        has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_what_goes_on(end));
+        has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end));
     }
     if has_everything {
         return Ok(false);
@@ -134,7 +134,7 @@ pub async fn bring_over(config: &Arc<Config>, receipts: &mut [Receipt]) -> Resul
         for (pipeline, ((status, goal), receipt)) in
             config.pipelines.iter().zip(statuses.iter().zip(&goals).zip(receipts))
         {
-            arrive(config, pipeline, status, goal, receipt).await?;
+            wait_and_verify(config, pipeline, status, goal, receipt).await?;
         }
         Ok(())
     };
@@ -151,7 +151,7 @@ pub async fn bring_over(config: &Arc<Config>, receipts: &mut [Receipt]) -> Resul
 
 /// Waits until one copy has everything and, if the source answers, compares both sides. The pipeline keeps running, so
 /// the copy also gets what is written during the comparison.
-async fn arrive(
+async fn wait_and_verify(
     config: &Config,
     pipeline: &Pipeline,
     status: &Shared,
@@ -159,7 +159,7 @@ async fn arrive(
     receipt: &mut Receipt,
 ) -> Result<()> {
     let local = Local::new(&config.state_dir, &pipeline.name);
-    let arrived = waiting("the last changes to arrive in the copy", reach(&local, status, goal)).await;
+    let arrived = waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, goal)).await;
     if receipt.source == Source::Lost {
         if let Err(error) = arrived {
             receipt.warnings.push(format!("the last changes of the journal are not in the copy: {error}"));
@@ -174,8 +174,8 @@ async fn arrive(
         return Ok(());
     }
     let silent = async {
-        while status.get().silence < PATIENCE {
-            tokio::time::sleep(LOOK).await;
+        while status.get().silence < TIMEOUT {
+            tokio::time::sleep(POLL).await;
         }
     };
     let (verified, _) = tokio::select! {
@@ -194,19 +194,19 @@ async fn arrive(
         )));
     }
     let goal = Goal::Head(status.get().heads + 2);
-    waiting("the last changes to arrive in the copy", reach(&local, status, &goal)).await
+    waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, &goal)).await
 }
 
 /// Waits until `goal` is reached.
-async fn reach(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
+async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
     let (mut last, mut since) = (None, Instant::now());
-    let mut patience = PATIENCE;
+    let mut patience = TIMEOUT;
     while since.elapsed() < patience {
         let status = shared.get();
         let is_open = matches!(status.state, State::CatchingUp | State::Following);
         patience = match goal {
-            Goal::Journal(_) if is_open && status.drained => JOURNAL,
-            Goal::Head(_) | Goal::Journal(_) => PATIENCE,
+            Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
+            Goal::Head(_) | Goal::Journal(_) => TIMEOUT,
         };
         if goal.is_reached(&status) {
             return Ok(());
@@ -219,12 +219,9 @@ async fn reach(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
         if reached != last {
             (last, since) = (reached, Instant::now());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
     let why = crate::commands::view::reason(&shared.get());
     let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
-    Err(Error::transient(format!(
-        "bring the last changes over: nothing has arrived for {} s: {why}",
-        patience.as_secs()
-    )))
+    Err(Error::transient(format!("copy the last changes: nothing has arrived for {} s: {why}", patience.as_secs())))
 }

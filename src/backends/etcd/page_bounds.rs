@@ -1,8 +1,8 @@
 //! Bounds each request for a page of keys, so that the server counts few of them.
 //!
 //! For every answer etcd counts all keys of the requested range, however small the page, and it accepts no writes while
-//! it counts. So if there are many keys, a request covers only one *branch*: the keys that begin with the same bytes as
-//! the page before. At the end of a branch, the next request covers the rest of the larger branch around it. Pure.
+//! it counts. So if there are many keys, a request covers only one *branch*: the keys that share a prefix with the
+//! previous page. At the end of a branch, the next request covers the rest of the larger branch around it. Pure.
 
 use std::collections::VecDeque;
 
@@ -10,20 +10,20 @@ use super::layout::after_all;
 
 /// LIMIT: how many keys a request may make the server count. That takes some milliseconds, about as long as a full page
 /// takes anyway.
-const MANY: i64 = 10_000;
-/// LIMIT: how many scans are remembered between two pages. A forgotten scan requests its whole range once more.
-const READINGS: usize = 64;
+const MAX_COUNTED: i64 = 10_000;
+/// LIMIT: concurrent scans whose branch is cached. After an eviction, the scan's next request covers its whole range.
+const MAX_SCANS: usize = 64;
 
-/// The branch for the next page of each scan, by the key at which that page begins. See [`Reach`].
+/// The branch for the next page of each scan, by the key at which that page begins. See [`Branch`].
 #[derive(Debug, Default)]
-pub(super) struct Reaches(VecDeque<(Vec<u8>, Reach)>);
+pub(super) struct Branches(VecDeque<(Vec<u8>, Branch)>);
 
 /// A branch: keys that begin with the same bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reach {
+pub(super) struct Branch {
     /// Number of shared leading bytes.
     shared: usize,
-    /// If this branch has no more keys, the next branch shares this many bytes fewer.
+    /// By how many bytes to shorten the shared prefix when this branch has no more keys.
     up: usize,
 }
 
@@ -39,40 +39,39 @@ pub(super) struct Answer<'a> {
     pub(super) count: i64,
 }
 
-impl Reaches {
-    /// Returns the branch for the page that begins at the key `from`, and forgets it. For an unknown page, that is all
-    /// keys.
-    pub(super) fn take(&mut self, from: &[u8]) -> Reach {
+impl Branches {
+    /// Removes and returns the branch for the page that begins at the key `from`. The default branch covers all keys.
+    pub(super) fn take(&mut self, from: &[u8]) -> Branch {
         let found = self.0.iter().position(|(begins, _)| begins == from);
-        found.and_then(|at| self.0.remove(at)).map_or(Reach { shared: 0, up: 1 }, |(_, reach)| reach)
+        found.and_then(|at| self.0.remove(at)).map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
     /// Returns the key at which the scan continues, and remembers the branch for it. Returns `None` after the last page
     /// before `end`.
-    pub(super) fn next(&mut self, reach: Reach, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
-        let (from, reach) = match answer.keys {
+    pub(super) fn next(&mut self, branch: Branch, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
+        let (from, branch) = match answer.keys {
             Some((first, last)) if answer.more => {
-                let mut shared = reach.shared;
-                if answer.count > MANY && first != last {
+                let mut shared = branch.shared;
+                if answer.count > MAX_COUNTED && first != last {
                     shared = shared.max(first.iter().zip(last).take_while(|(a, b)| a == b).count());
                 }
-                ([last, b"\0"].concat(), Reach { shared, up: 1 })
+                ([last, b"\0"].concat(), Branch { shared, up: 1 })
             }
             _ if answer.until == end => return None,
             keys => {
-                let shared = reach.shared.saturating_sub(reach.up);
-                (answer.until, Reach { shared, up: if keys.is_some() { 1 } else { 2 * reach.up } })
+                let shared = branch.shared.saturating_sub(branch.up);
+                (answer.until, Branch { shared, up: if keys.is_some() { 1 } else { 2 * branch.up } })
             }
         };
-        if self.0.len() == READINGS {
+        if self.0.len() == MAX_SCANS {
             self.0.pop_front();
         }
-        self.0.push_back((from.clone(), reach));
+        self.0.push_back((from.clone(), branch));
         Some(from)
     }
 }
 
-impl Reach {
+impl Branch {
     /// Returns where a request that begins at the key `from` ends (exclusive). `end`: the end of the whole range; a
     /// zero byte means that it has none.
     pub(super) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
@@ -96,11 +95,11 @@ mod tests {
             let end = if end == b"\0" { Bound::Unbounded } else { Bound::Excluded(end.to_vec()) };
             (Bound::Included(from.to_vec()), end)
         };
-        let (mut reaches, mut found) = (Reaches::default(), Vec::new());
+        let (mut branches, mut found) = (Branches::default(), Vec::new());
         let (mut next, mut asked, mut counted) = (Some(from.to_vec()), 0, 0);
         while let Some(from) = next {
-            let reach = reaches.take(&from);
-            let until = reach.until(&from, end);
+            let branch = branches.take(&from);
+            let until = branch.until(&from, end);
             assert!(until == b"\0" || until > from, "each page must start after the last one");
             let all: Vec<_> = keys.range(bounds(&from, &until)).collect();
             let page = all.get(..limit).unwrap_or(&all);
@@ -108,7 +107,7 @@ mod tests {
             found.extend(page.iter().map(|key| (*key).clone()));
             let keys = page.first().zip(page.last()).map(|(first, last)| (first.as_slice(), last.as_slice()));
             let answer = Answer { until, keys, more: all.len() > page.len(), count: all.len() as i64 };
-            next = reaches.next(reach, answer, end);
+            next = branches.next(branch, answer, end);
         }
         assert!(found.iter().eq(keys.range(bounds(from, end))), "each key must be read once, in order");
         (asked, counted)
@@ -143,7 +142,7 @@ mod tests {
                 keys.extend((0..40).map(|n| [&[a][..], &vec![b; n % 4], &[n as u8; 2]].concat()));
             }
         }
-        assert!(keys.len() > 3 * MANY as usize);
+        assert!(keys.len() > 3 * MAX_COUNTED as usize);
         // Small pages of all keys would take minutes.
         let few: BTreeSet<_> = keys.iter().step_by(97).cloned().collect();
         for (keys, limit) in [(&few, 1), (&few, 2), (&few, 7), (&keys, 500)] {

@@ -1,5 +1,5 @@
-//! Decides between an incoming row and an existing one if a constraint does not allow both. Only used until the copy is
-//! consistent.
+//! Resolves conflicts on a unique or exclusion constraint between an incoming row and an existing row. Only used until
+//! the copy is consistent.
 //!
 //! Each row may be right, but at a different moment: the source changes while it is copied, and the tail begins with
 //! changes that the copy has already seen. So driftless asks the source for both rows as they are now. Invariant:
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::apply::{Parts, Raw, key_values};
 use super::feed::{Rows, Sender};
-use super::pipeline::{Step, Trouble};
+use super::pipeline::{Failure, Step};
 use super::session::get;
 use super::sort::{Group, Sorted};
 use super::sql::{self, Form};
@@ -26,11 +26,11 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, Row};
 use crate::store::Store;
 
-/// LIMIT: pairs of rows in one question to the source. The answer is held in memory.
+/// LIMIT: pairs of rows in one query to the source. The answer is held in memory.
 const PAIRS: usize = 256;
 
 /// Decides which of two conflicting rows is outdated.
-pub struct Judge {
+pub struct Resolver {
     /// The source's current rows, if the source can be asked.
     pub source: Option<Arc<dyn Store>>,
     /// Whether driftless also writes the source's later changes. Only then may it leave out an incoming row.
@@ -92,7 +92,7 @@ impl Rows for Keys<'_> {
 impl Sender<'_> {
     /// Deletes the destination's outdated rows that conflict with rows of `group`. Returns the rows of `group` that may
     /// be written.
-    pub async fn make_room(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<Vec<u32>, Trouble> {
+    pub async fn make_room(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<Vec<u32>, Failure> {
         let (binding, mut rows) = (&*group.binding, group.written());
         for constraint in self.constraints(binding).await? {
             let columns: Option<Vec<usize>> =
@@ -112,16 +112,16 @@ impl Sender<'_> {
                 let keys: Vec<&[u8]> = keys.into_iter().collect();
                 // Read both rows at once. Between two reads, a value could move from one row to the other, and so
                 // appear in both.
-                let now = match &self.judge.source {
+                let now = match &self.resolver.source {
                     Some(source) => source.get(&binding.table, &keys, Batch::unpooled()).await?,
                     None => Batch::unpooled(),
                 };
-                let now = Now::of(&now, binding, &columns)?;
+                let now = SourceRows::of(&now, binding, &columns)?;
                 for pair in pairs {
                     let own = body_values(sorted.body(pair.row), &columns)?;
                     match (now.has(&pair.key, &pair.values)?, now.has(sorted.key(pair.row), &own)?) {
-                        (true, true) => return Err(both_right(binding, &constraint).into()),
-                        (true, false) if self.judge.followed => {
+                        (true, true) => return Err(both_rows_current(binding, &constraint).into()),
+                        (true, false) if self.resolver.followed => {
                             left_out.insert(pair.row);
                         }
                         _ => outdated.push(pair.key.clone()),
@@ -140,7 +140,7 @@ impl Sender<'_> {
         Ok(rows)
     }
 
-    async fn constraints(&mut self, binding: &Binding) -> Result<Vec<Constraint>, Trouble> {
+    async fn constraints(&mut self, binding: &Binding) -> Result<Vec<Constraint>, Failure> {
         let found = self.session.client.query(CONSTRAINTS, &[&binding.target.oid]).await;
         let found = self.pipeline.check(found, Step::Data).await?;
         let constraint = |row: &tokio_postgres::Row| {
@@ -151,7 +151,7 @@ impl Sender<'_> {
         Ok(found.iter().map(constraint).collect::<Result<_>>()?)
     }
 
-    /// Pairs each incoming row (of `rows`) with the existing rows that `constraint` does not allow beside it.
+    /// Pairs each incoming row (of `rows`) with the existing rows that conflict with it in `constraint`.
     async fn pairs(
         &mut self,
         sorted: &Sorted<'_>,
@@ -159,19 +159,20 @@ impl Sender<'_> {
         rows: &[u32],
         constraint: &Constraint,
         columns: &[usize],
-    ) -> Result<Vec<Pair>, Trouble> {
+    ) -> Result<Vec<Pair>, Failure> {
         let parts = Parts { sorted, binding, rows, key: None, columns };
         let key = &binding.shape.key;
         let wanted: Vec<(&str, Form)> =
-            key.iter().chain(columns).map(|&column| (&*binding.place(column).quoted, binding.form(column))).collect();
+            key.iter().chain(columns).map(|&column| (&*binding.column(column).quoted, binding.form(column))).collect();
         let (elements, within) = (&constraint.elements, constraint.predicate.as_deref());
-        let text = |feed: &sql::Feed<'_>| sql::rivals(&binding.target.rows, feed, elements, within, &wanted);
+        let text = |feed: &sql::Feed<'_>| sql::conflicts(&binding.target.rows, feed, elements, within, &wanted);
         let found = self.ask(&parts, columns, 0, &text).await?;
         let pair = |(change, row): &(u32, tokio_postgres::Row)| {
-            let value = |place: usize| get::<Option<Raw<'_>>>(row, place + 1).map(|raw| raw.map(|raw| raw.0.to_vec()));
+            let value =
+                |position: usize| get::<Option<Raw<'_>>>(row, position + 1).map(|raw| raw.map(|raw| raw.0.to_vec()));
             let mut other = Vec::new();
-            for place in 0..key.len() {
-                push_key_column(&mut other, &value(place)?.unwrap_or_default());
+            for position in 0..key.len() {
+                push_key_column(&mut other, &value(position)?.unwrap_or_default());
             }
             let values = (key.len()..wanted.len()).map(value).collect::<Result<_>>()?;
             Ok(Pair { row: *change, key: other, values })
@@ -181,13 +182,13 @@ impl Sender<'_> {
 }
 
 /// The source's current rows, by key.
-struct Now<'a> {
+struct SourceRows<'a> {
     rows: HashMap<&'a [u8], Row<'a>>,
     /// The indexes of the constraint's columns in these rows.
     columns: Vec<usize>,
 }
 
-impl<'a> Now<'a> {
+impl<'a> SourceRows<'a> {
     fn of(found: &'a Batch, binding: &Binding, columns: &[usize]) -> Result<Self> {
         let rows: HashMap<&[u8], Row<'a>> = found.rows().map(|row| (row.key, row)).collect();
         let columns = match rows.values().next() {
@@ -195,8 +196,9 @@ impl<'a> Now<'a> {
             Some(row) => {
                 let shape = Shape::of(row.table)?;
                 // The source may have dropped a column since this change. Then no current row has it.
-                let place = |&column: &usize| shape.column(&binding.shape.columns[column].name).unwrap_or(usize::MAX);
-                columns.iter().map(place).collect()
+                let position =
+                    |&column: &usize| shape.column(&binding.shape.columns[column].name).unwrap_or(usize::MAX);
+                columns.iter().map(position).collect()
             }
         };
         Ok(Self { rows, columns })
@@ -215,7 +217,7 @@ fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
     Ok(columns.iter().map(|&column| all.get(column).and_then(|value| value.bytes()).map(<[u8]>::to_vec)).collect())
 }
 
-fn both_right(binding: &Binding, constraint: &Constraint) -> Error {
+fn both_rows_current(binding: &Binding, constraint: &Constraint) -> Error {
     Error::rejected(format!(
         "write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, which \
          only the destination has: drop this constraint or index there, and start again",

@@ -1,4 +1,4 @@
-//! Reads the changes between two places of a journal, in the order of the log.
+//! Reads the changes between two checkpoints of a journal, in the order of the log.
 //!
 //! Invariant: the returned changes continue from the beginning without a gap, and stop exactly at the end. At a gap or
 //! damage in between, reading fails and returns nothing after it.
@@ -12,11 +12,11 @@ use crate::journal::records::{self, Note};
 use crate::journal::segment::segments;
 use crate::model::{Batch, Checkpoint, Micros, Table};
 
-/// LIMIT: a survey reads pieces of about this many bytes.
+/// LIMIT: [`survey`] reads about this many bytes at a time.
 const FILL: usize = 1 << 20;
 
-/// Reads the changes between two places. Its functions wait for the disk, so they block.
-pub(super) struct Stretch {
+/// Reads the changes of a [`Span`]. Its methods block on the disk.
+pub(super) struct SpanReader {
     reader: Reader,
     through: u64,
     fill: usize,
@@ -26,7 +26,7 @@ pub(super) struct Stretch {
     given: Checkpoint,
 }
 
-impl Stretch {
+impl SpanReader {
     /// Opens the journal to read the changes from `from` to the end of `span`.
     ///
     /// # Errors
@@ -74,27 +74,27 @@ impl Stretch {
         Ok(None)
     }
 
-    /// Returns the part of `batch` that lies between the two places, if any does.
+    /// Returns the part of `batch` that lies between `from` and `end`, if there is one.
     fn within(&self, mut batch: Batch) -> Option<Batch> {
         let partition = batch.partition.clone();
         if self.from.names(&partition) {
             let from = self.from.get(&partition);
             match batch.marks().partition_point(|mark| mark.upto <= *from) {
                 0 => {}
-                passed => batch = part::behind(&batch, passed)?,
+                passed => batch = part::after(&batch, passed)?,
             }
             if records::reached(&batch) <= *from {
                 return None;
             }
         }
-        // A partition that `end` does not name has ended before that place, so all of its changes count.
+        // A partition that `end` does not name has ended earlier, so all of its changes count.
         if !self.end.names(&partition) || records::reached(&batch) <= *self.end.get(&partition) {
             return Some(batch);
         }
         let end = self.end.get(&partition);
         match batch.marks().partition_point(|mark| mark.upto <= *end) {
             // The batch begins at `end`, so only the position of its partition is needed.
-            0 => (!self.given.names(&partition) && batch.base() == end).then(|| part::place(&batch)),
+            0 => (!self.given.names(&partition) && batch.base() == end).then(|| part::empty_at_base(&batch)),
             marks => Some(part::front(&batch, marks)),
         }
     }
@@ -114,7 +114,7 @@ fn gap(at: Micros, why: &str) -> Error {
 }
 
 /// Looks for a gap after the beginning of `span`, and returns the error for it.
-fn gap_behind(span: &Span) -> Result<Option<Error>> {
+fn gap_after(span: &Span) -> Result<Option<Error>> {
     for (partition, position) in span.begin.iter() {
         let reader = Reader::at_position(Arc::clone(&span.disk), span.keys.clone(), partition, position);
         let Ok(mut reader) = reader else { continue };
@@ -129,7 +129,7 @@ fn gap_behind(span: &Span) -> Result<Option<Error>> {
     Ok(None)
 }
 
-/// What a piece of the past holds.
+/// A summary of the changes in a [`Span`].
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
     /// Number of changes.
@@ -140,40 +140,40 @@ pub struct Survey {
     pub last: Micros,
     /// The tables of these changes: each name once, with its latest definition.
     pub tables: Vec<Arc<Table>>,
-    /// The first frame that is needed to replay the piece.
+    /// The first frame that is needed to replay the span.
     pub needs: u64,
 }
 
-/// Reads a piece of the past to its end, to prove that it can be replayed. Returns what it holds.
+/// Reads all of `span`, to check that it can be replayed. Returns a summary of its changes.
 ///
 /// # Errors
-/// PositionLost, when the piece has a gap, or the journal does not reach back that far; Corrupt, when the piece is
+/// PositionLost, when the span has a gap, or the journal does not reach back that far; Corrupt, when the span is
 /// damaged.
 pub fn survey(span: &Span) -> Result<Survey> {
     match read(span) {
-        Err(error) if error.fault() == Fault::PositionLost => Err(gap_behind(span)?.unwrap_or(error)),
+        Err(error) if error.fault() == Fault::PositionLost => Err(gap_after(span)?.unwrap_or(error)),
         found => found,
     }
 }
 
 fn read(span: &Span) -> Result<Survey> {
-    let mut stretch = Stretch::open(span, span.begin.clone(), FILL)?;
-    let mut found = Survey { needs: stretch.needs(), ..Survey::default() };
-    while let Some(batch) = stretch.next()? {
+    let mut span_reader = SpanReader::open(span, span.begin.clone(), FILL)?;
+    let mut found = Survey { needs: span_reader.needs(), ..Survey::default() };
+    while let Some(batch) = span_reader.next()? {
         found.changes += batch.len() as u64;
         for row in batch.rows().filter(|row| row.at != 0) {
             found.first = if found.first == 0 { row.at } else { found.first.min(row.at) };
             found.last = found.last.max(row.at);
         }
-        enter(&mut found.tables, batch.tables());
+        add_tables(&mut found.tables, batch.tables());
     }
     Ok(found)
 }
 
 /// Adds `tables` to the list `known`, which holds each name once. Leaves out items that only accompany changes, such as
 /// values of sequences, because they have no table of their own.
-pub(super) fn enter(known: &mut Vec<Arc<Table>>, tables: &[Arc<Table>]) {
-    for table in tables.iter().filter(|table| !table.goes_along()) {
+pub(super) fn add_tables(known: &mut Vec<Arc<Table>>, tables: &[Arc<Table>]) {
+    for table in tables.iter().filter(|table| !table.is_pseudo()) {
         match known.iter_mut().find(|known| known.name == table.name) {
             Some(known) => known.clone_from(table),
             None => known.push(Arc::clone(table)),

@@ -1,9 +1,9 @@
 //! Repairs the expiry of destination keys after a new etcd leader has extended their leases.
 //!
-//! A new leader restarts each lease with the whole time that it was once granted. This module then moves the keys that
-//! this process put under such a lease to a new lease with the right end. The move leaves the value as it is. It
-//! happens only while the key is still under that very lease and the lane is still ours. So it neither overtakes a
-//! commit nor reverts one. This process does not know the keys that an earlier process wrote. Those expire too late.
+//! A new leader resets each lease to its full TTL. This module then moves the lease's keys to a new lease with the
+//! right end, and leaves their values unchanged. A key moves only if it still has the old lease and this process still
+//! owns the lane. So a move neither overtakes nor reverts a commit. Only leases that this process granted are repaired;
+//! keys that an earlier process wrote expire too late.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,19 +16,19 @@ use super::grant::{Bucket, Grants};
 use super::lease::{left, wall};
 use crate::error::Result;
 
-/// LIMIT: leases checked at once; this must not delay the cluster's other work.
+/// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
 const AT_ONCE: usize = 8;
-/// LIMIT: keys of one transaction. Each also costs a comparison, and all must fit into the smallest transaction that a
-/// server allows.
-const TOGETHER: usize = 12;
+/// LIMIT: keys moved per transaction. Each key needs a comparison and a put, which must fit even if `--max-txn-ops` is
+/// low.
+const KEYS_PER_TXN: usize = 12;
 /// A lease is correct if it ends at most this many seconds after its bucket, because both times are rounded to seconds.
 const LATE: i64 = 2;
 
 /// The newest Raft term for which the keys were repaired. Each election begins a new term.
 #[derive(Debug, Default)]
-pub struct Mended(AtomicU64);
+pub struct RepairedTerm(AtomicU64);
 
-impl Mended {
+impl RepairedTerm {
     /// Returns whether the caller must repair the keys for `term`. Returns true only to the first caller.
     pub fn begin(&self, term: u64) -> bool {
         // ORDERING: Relaxed, it only picks one of several callers.
@@ -36,31 +36,32 @@ impl Mended {
     }
 }
 
-/// If this is dropped before the repair is `done`, [`Mended::begin`] lets the next caller repeat the repair.
-struct Unless<'a> {
-    mended: &'a Mended,
+/// Resets [`RepairedTerm`] when dropped, unless the repair is `done`. So the next caller retries a failed repair.
+struct RetryGuard<'a> {
+    repaired: &'a RepairedTerm,
     term: u64,
     done: bool,
 }
 
-impl Drop for Unless<'_> {
+impl Drop for RetryGuard<'_> {
     fn drop(&mut self) {
         if !self.done {
-            // ORDERING: Relaxed, see `Mended::begin`.
-            self.mended.0.compare_exchange(self.term, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
+            // ORDERING: Relaxed, see `RepairedTerm::begin`.
+            self.repaired.0.compare_exchange(self.term, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
         }
     }
 }
 
 /// Repairs all keys whose leases an election up to `term` has extended. Writes only while the conditions of `fence`
 /// hold.
-pub async fn all(cluster: &Cluster, grants: &Grants, mended: &Mended, fence: &[Compare], term: u64) {
-    let mut unless = Unless { mended, term, done: false };
-    let suspects = stream::iter(grants.suspects(term));
-    let looked = suspects.map(|suspect| one(cluster, grants, fence, term, suspect)).buffer_unordered(AT_ONCE);
+pub async fn repair_all(cluster: &Cluster, grants: &Grants, repaired: &RepairedTerm, fence: &[Compare], term: u64) {
+    let mut guard = RetryGuard { repaired, term, done: false };
+    let maybe_extended = stream::iter(grants.maybe_extended(term));
+    let looked =
+        maybe_extended.map(|suspect| repair_lease(cluster, grants, fence, term, suspect)).buffer_unordered(AT_ONCE);
     match looked.try_fold(0, |sum, moved| async move { Ok(sum + moved) }).await {
         Ok(moved) => {
-            unless.done = true;
+            guard.done = true;
             if moved > 0 {
                 tracing::info!(keys = moved, "corrected the expiry of keys after an election at the destination");
             }
@@ -70,7 +71,7 @@ pub async fn all(cluster: &Cluster, grants: &Grants, mended: &Mended, fence: &[C
 }
 
 /// Repairs the keys of one lease, and returns how many keys it moved.
-async fn one(
+async fn repair_lease(
     cluster: &Cluster,
     grants: &Grants,
     fence: &[Compare],
@@ -87,32 +88,32 @@ async fn one(
         .await?;
     let left = left(answer.ttl(), answer.granted_ttl());
     if left < 0 || answer.keys().is_empty() {
-        grants.is_empty(lease);
+        grants.untrack(lease);
         return Ok(0);
     }
     if wall()? / 1_000_000 + left <= bucket + LATE {
-        grants.is_right(lease, term);
+        grants.confirm(lease, term);
         return Ok(0);
     }
     let better = grants.leases(&BTreeSet::from([bucket])).await?;
     let Some(better) = better.get(&bucket).copied().filter(|better| *better != lease) else { return Ok(0) };
     let mut moved = 0;
-    for keys in answer.keys().chunks(TOGETHER) {
-        if put_under(cluster, fence, keys, lease, better).await? {
+    for keys in answer.keys().chunks(KEYS_PER_TXN) {
+        if move_keys(cluster, fence, keys, lease, better).await? {
             moved += keys.len();
             continue;
         }
         // Another write has changed one of the keys, so each is moved alone.
         for key in keys {
-            moved += usize::from(put_under(cluster, fence, std::slice::from_ref(key), lease, better).await?);
+            moved += usize::from(move_keys(cluster, fence, std::slice::from_ref(key), lease, better).await?);
         }
     }
-    grants.is_empty(lease);
+    grants.untrack(lease);
     Ok(moved)
 }
 
 /// Moves `keys` from `lease` to the lease `better`, if all of them are still under `lease`. Returns whether it did.
-async fn put_under(cluster: &Cluster, fence: &[Compare], keys: &[Vec<u8>], lease: i64, better: i64) -> Result<bool> {
+async fn move_keys(cluster: &Cluster, fence: &[Compare], keys: &[Vec<u8>], lease: i64, better: i64) -> Result<bool> {
     const ATTEMPT: &str = "move keys to a lease that ends on time";
     let same = keys.iter().map(|key| Compare::lease(key.clone(), CompareOp::Equal, lease));
     let compares: Vec<_> = fence.iter().cloned().chain(same).collect();

@@ -1,7 +1,7 @@
-//! The press writes frames to the disk while the scribe, the thread that fills the journal, makes the next ones.
+//! The flusher thread writes frames to the disk while the appender thread encodes the next frames.
 //!
-//! Invariant: the press writes only frames that were collected before it was told to begin. So the durable end of the
-//! journal is always the end of a batch whose number the scribe knows.
+//! Invariant: the flusher writes only frames that were collected before the call of [`Flusher::begin`]. So the durable
+//! end of the journal is always the end of a batch whose number the appender knows.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -14,18 +14,19 @@ use crate::journal::Writer;
 
 /// LIMIT: bytes that one core packs (compresses) per second. If the disk is faster, packing frames saves no time.
 const PACKING: f64 = 400e6;
-/// LIMIT: smallest write that shows how fast the disk is, in bytes. In smaller ones, the fsync takes most of the time.
-const TELLING: usize = 1 << 20;
+/// LIMIT: the smallest write that measures the disk's speed, in bytes. In smaller writes, the fsync takes most of the
+/// time.
+const MEASURABLE_BYTES: usize = 1 << 20;
 
 /// A thread that writes to the disk.
-pub(super) struct Press {
+pub(super) struct Flusher {
     go: Option<Sender<()>>,
-    went: Receiver<Result<u64>>,
+    results: Receiver<Result<u64>>,
     busy: bool,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Press {
+impl Drop for Flusher {
     fn drop(&mut self) {
         self.go = None;
         // Wait until the thread has finished its write. Ignore a panic: `ended` reports it.
@@ -33,16 +34,16 @@ impl Drop for Press {
     }
 }
 
-impl Press {
+impl Flusher {
     pub(super) fn start(writer: &Writer) -> io::Result<Self> {
-        let (go, told) = bounded::<()>(1);
-        let (answer, went) = bounded(1);
+        let (go, started) = bounded::<()>(1);
+        let (answer, results) = bounded(1);
         let writer = writer.clone();
         let work = move || {
-            while told.recv().is_ok() && answer.send(put(&writer)).is_ok() {}
+            while started.recv().is_ok() && answer.send(put(&writer)).is_ok() {}
         };
         let thread = std::thread::Builder::new().name("journal-disk".into()).spawn(work)?;
-        Ok(Self { go: Some(go), went, busy: false, thread: Some(thread) })
+        Ok(Self { go: Some(go), results, busy: false, thread: Some(thread) })
     }
 
     /// Starts to write the frames that [`Writer::take`] has collected.
@@ -53,20 +54,21 @@ impl Press {
         self.go.iter().for_each(|go| go.send(()).unwrap_or_default());
     }
 
-    /// Returns whether a write is under way.
     pub(super) fn is_busy(&self) -> bool {
         self.busy
     }
 
-    /// Returns the receiver for the result of a write. Pass that result to [`Press::ended`].
-    pub(super) fn went(&self) -> &Receiver<Result<u64>> {
-        &self.went
+    /// Returns the receiver for the result of a write. Pass that result to [`Flusher::ended`].
+    pub(super) fn results(&self) -> &Receiver<Result<u64>> {
+        &self.results
     }
 
-    /// Notes that a write has ended, with the result `said`.
-    pub(super) fn ended(&mut self, said: Result<Result<u64>, crossbeam_channel::RecvError>) -> Result<()> {
+    /// Marks the flusher as idle, and returns the `received` result of its write.
+    pub(super) fn ended(&mut self, received: Result<Result<u64>, crossbeam_channel::RecvError>) -> Result<()> {
         self.busy = false;
-        said.map_err(|_| Error::bug("write to the journal: the thread that writes to the disk has panicked"))?.map(drop)
+        received
+            .map_err(|_| Error::bug("write to the journal: the thread that writes to the disk has panicked"))?
+            .map(drop)
     }
 
     /// Waits for the write that is under way, if there is one, and returns how it ended.
@@ -74,8 +76,8 @@ impl Press {
         if !self.busy {
             return Ok(());
         }
-        let said = self.went.recv();
-        self.ended(said)
+        let received = self.results.recv();
+        self.ended(received)
     }
 }
 
@@ -83,7 +85,7 @@ impl Press {
 fn put(writer: &Writer) -> Result<u64> {
     let (bytes, began) = (writer.under_way(), Instant::now());
     let last = writer.put()?;
-    if bytes >= TELLING {
+    if bytes >= MEASURABLE_BYTES {
         writer.disk_is_quick(bytes as f64 / began.elapsed().as_secs_f64() > PACKING);
     }
     Ok(last)

@@ -1,8 +1,8 @@
 //! Limits the rate of requests: to a number of units a second, and further while the service throttles.
 //!
-//! The units of a request are known only when it is answered. So the next request waits until the limit covers the
-//! units that were taken. When the service throttles, all users of one [`Pace`] pause longer before each request. Every
-//! request that succeeds makes the pause a little shorter.
+//! The units of a request are known only when it is answered. So the next request waits until the average rate is
+//! within the limit again. When the service throttles, all users of one [`RateLimit`] pause longer before each request.
+//! Every request that succeeds makes the pause a little shorter.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const LONGEST: Duration = Duration::from_secs(2);
 
 /// The rate limit that all users of one table share.
 #[derive(Debug)]
-pub struct Pace {
+pub struct RateLimit {
     state: Mutex<State>,
 }
 
@@ -26,45 +26,47 @@ pub struct Pace {
 struct State {
     /// How many units a second may be taken; `None` if there is no limit.
     limit: Option<u32>,
-    /// For how long unused units are saved, to be taken later.
-    saved: Duration,
-    /// When the next request may be sent: the limit then covers all units taken so far.
-    paid: Instant,
+    /// How long unused units stay available for a burst.
+    burst: Duration,
+    /// The earliest time of the next request that keeps the average rate within the limit.
+    next_at: Instant,
     pause: Duration,
 }
 
-impl Pace {
+impl RateLimit {
     /// Creates a limit of `limit` units a second. `None` allows as many as the service gives.
     pub fn new(limit: Option<u32>) -> Self {
-        Self { state: Mutex::new(State { limit, saved: Duration::ZERO, paid: Instant::now(), pause: Duration::ZERO }) }
+        Self {
+            state: Mutex::new(State { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }),
+        }
     }
 
-    /// Changes the limit to `limit` units a second. Unused units are saved for the time `saved`, to be taken later.
-    pub fn limit(&self, limit: Option<u32>, saved: Duration) {
+    /// Changes the limit to `limit` units a second. Unused units stay available for the time `burst`.
+    pub fn limit(&self, limit: Option<u32>, burst: Duration) {
         let mut state = self.lock();
-        if state.saved != saved {
-            // No units were taken yet, so the units of the whole time `saved` are still unused.
-            state.paid = back(saved);
+        if state.burst != burst {
+            // Start with the full burst capacity.
+            state.next_at = ago(burst);
         }
-        (state.limit, state.saved) = (limit, saved);
+        (state.limit, state.burst) = (limit, burst);
     }
 
     /// Waits until the next request may be sent.
-    pub async fn turn(&self) {
-        let (paid, pause) = {
+    pub async fn wait(&self) {
+        let (next_at, pause) = {
             let state = self.lock();
-            (state.limit.map(|_| state.paid), state.pause)
+            (state.limit.map(|_| state.next_at), state.pause)
         };
         if !pause.is_zero() {
             sleep(jitter(pause)).await;
         }
-        if let Some(paid) = paid {
-            sleep_until(paid).await;
+        if let Some(next_at) = next_at {
+            sleep_until(next_at).await;
         }
     }
 
-    /// Notes that a request succeeded and took `units`.
-    pub fn took(&self, units: f64) {
+    /// Records that a request succeeded and consumed `units`.
+    pub fn consumed(&self, units: f64) {
         let mut state = self.lock();
         state.pause = state.pause.mul_f64(0.8);
         if state.pause < Duration::from_millis(1) {
@@ -72,12 +74,12 @@ impl Pace {
         }
         if let Some(limit) = state.limit {
             let cost = Duration::try_from_secs_f64(units.max(0.0) / f64::from(limit.max(1))).unwrap_or(LONGEST);
-            state.paid = state.paid.max(back(state.saved)) + cost;
+            state.next_at = state.next_at.max(ago(state.burst)) + cost;
         }
     }
 
     /// Notes that the service throttled a request.
-    pub fn refused(&self) {
+    pub fn throttled(&self) {
         let mut state = self.lock();
         state.pause = (state.pause * 2).clamp(FIRST, LONGEST);
     }
@@ -88,7 +90,7 @@ impl Pace {
 }
 
 /// Returns the instant `time` ago, or the present one if this machine's clock does not go back that far.
-fn back(time: Duration) -> Instant {
+fn ago(time: Duration) -> Instant {
     let now = Instant::now();
     now.checked_sub(time).unwrap_or(now)
 }
@@ -99,27 +101,27 @@ mod tests {
 
     #[tokio::test]
     async fn rate_limit_waits_for_consumed_units() {
-        let pace = Pace::new(Some(1_000));
+        let rate_limit = RateLimit::new(Some(1_000));
         let begun = Instant::now();
         for _ in 0..5 {
-            pace.turn().await;
-            pace.took(40.0);
+            rate_limit.wait().await;
+            rate_limit.consumed(40.0);
         }
-        pace.turn().await;
+        rate_limit.wait().await;
         assert!(begun.elapsed() >= Duration::from_millis(200), "{:?}", begun.elapsed());
     }
 
     #[tokio::test]
     async fn unused_units_are_saved_up_only_once() {
-        let pace = Pace::new(None);
+        let rate_limit = RateLimit::new(None);
         for _ in 0..10 {
-            pace.limit(Some(2), Duration::from_secs(1));
-            pace.turn().await;
-            pace.took(0.2);
+            rate_limit.limit(Some(2), Duration::from_secs(1));
+            rate_limit.wait().await;
+            rate_limit.consumed(0.2);
         }
         let begun = Instant::now();
-        pace.took(0.4);
-        pace.turn().await;
+        rate_limit.consumed(0.4);
+        rate_limit.wait().await;
         assert!(
             begun.elapsed() >= Duration::from_millis(150),
             "unused units must be saved up only once: {:?}",
@@ -129,16 +131,16 @@ mod tests {
 
     #[test]
     fn throttling_adds_a_pause_that_successes_remove() {
-        let pace = Pace::new(None);
-        pace.refused();
-        assert_eq!(pace.lock().pause, FIRST);
+        let rate_limit = RateLimit::new(None);
+        rate_limit.throttled();
+        assert_eq!(rate_limit.lock().pause, FIRST);
         for _ in 0..20 {
-            pace.refused();
+            rate_limit.throttled();
         }
-        assert_eq!(pace.lock().pause, LONGEST);
+        assert_eq!(rate_limit.lock().pause, LONGEST);
         for _ in 0..60 {
-            pace.took(1.0);
+            rate_limit.consumed(1.0);
         }
-        assert_eq!(pace.lock().pause, Duration::ZERO);
+        assert_eq!(rate_limit.lock().pause, Duration::ZERO);
     }
 }

@@ -1,13 +1,13 @@
-//! The scribe writes captured batches into the journal, on a thread of its own, because it waits for the disk.
+//! The appender writes captured batches into the journal, on a thread of its own, because it waits for the disk.
 //!
-//! One fsync covers all waiting data. While one group is written, the scribe fills the next one. If only one small
-//! change waits, the scribe writes it itself, because waking another thread would take longer. On a full disk, the
-//! scribe removes segments that nothing needs. If there are none, it waits. While it waits, it takes no orders, the
-//! ring (the newest batches in memory) drops nothing, the source runs out of batch buffers, and so reading pauses. Any
-//! other failure of the disk ends the scribe, and with it the capture.
+//! One fsync covers all waiting data. While one group is written, the appender fills the next one. If only one small
+//! change waits, the appender writes it itself, because waking another thread would take longer. On a full disk, the
+//! appender removes segments that nothing needs. If there are none, it waits. While it waits, it accepts no batches. So
+//! the source runs out of batch buffers, and reading pauses. Any other failure of the disk ends the appender, and with
+//! it the capture.
 //!
-//! The scribe also writes the pages of a snapshot, one at a time. They share the fsync of the changes around them, so a
-//! snapshot adds no wait to a change. The scribe refuses a snapshot that would take half of the disk's free space.
+//! The appender also writes the pages of a snapshot, one at a time. They share the fsync of the changes around them, so
+//! a snapshot adds no wait to a change. The appender refuses a snapshot that would take half of the disk's free space.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,19 +16,19 @@ use crossbeam_channel::{Receiver, Sender, select};
 use metrics::gauge;
 use tokio::sync::oneshot;
 
+use super::flusher::Flusher;
 use super::hub::Hub;
 use super::lock;
-use super::press::Press;
 use crate::error::{Error, Fault, Result};
 use crate::journal::segment::segments;
-use crate::journal::{Cursor, Disk, Held, Holder, Outrun, Retained, Retention, Writer};
+use crate::journal::{Cursor, Disk, Eviction, Held, Holder, Retained, Retention, Writer};
 use crate::model::{Batch, Checkpoint, Micros, Op};
 use crate::telemetry::names;
 
 /// LIMIT: the pause before a write to a full disk is retried.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// LIMIT: how often the scribe saves which frames destinations need. The journal keeps frames for up to this much
+/// LIMIT: how often the appender saves which frames destinations need. The journal keeps frames for up to this much
 /// longer than needed.
 pub(super) const TIDY_EVERY: Duration = if cfg!(test) { Duration::from_millis(200) } else { Duration::from_secs(5) };
 
@@ -38,19 +38,19 @@ const SPARE: u64 = 8;
 /// the smallest `max_bytes`.
 const ROOM_EVERY: u64 = 4 << 20;
 
-/// LIMIT: writing this many bytes takes longer than waking another thread. So the scribe leaves such a write to the
-/// press.
+/// LIMIT: writing this many bytes takes longer than waking another thread. So the appender hands such a write to the
+/// flusher thread.
 const MANY: usize = 256 << 10;
 
-/// What the scribe is to write.
-pub(super) enum Order {
+/// A request to write something to the journal.
+pub(super) enum Request {
     /// A captured batch, with its number in the ring.
     Batch(u64, Arc<Batch>),
     /// A step of a snapshot, and where to send the result when the step is durable.
     Step(Step, Answer),
 }
 
-/// Sends the answer to a step back: the snapshot's number, or an error.
+/// The reply channel for a step of a snapshot. It carries the snapshot's number, or an error.
 pub(super) type Answer = oneshot::Sender<Result<u64>>;
 
 /// A step of a snapshot.
@@ -59,14 +59,14 @@ pub(super) enum Step {
     Begin(Checkpoint, u64),
     /// A page of the snapshot with this number.
     Page(u64, Batch),
-    /// The snapshot with this number ends with this head. True if it is complete, false if it is given up.
+    /// Ends a snapshot: its number, the source's head, and whether the snapshot is complete.
     End(u64, Checkpoint, bool),
 }
 
 /// The batches and steps that share one fsync.
 #[derive(Default)]
 pub(super) struct Round {
-    /// The number of the last batch in the round. If the round has no batch, the number of the last batch before it.
+    /// The number of the newest batch in this round or an earlier one.
     last: u64,
     /// The frame at which the round ends.
     sequence: u64,
@@ -80,36 +80,36 @@ pub(super) struct Round {
     any: bool,
 }
 
-/// Writes the journal until its orders end or the disk fails.
-pub(super) struct Scribe {
+/// Writes the journal until the request channel closes or the disk fails.
+pub(super) struct Appender {
     pub(super) name: String,
     /// The destinations that read this journal.
     pub(super) sinks: Vec<String>,
     pub(super) hub: Arc<Hub>,
     pub(super) writer: Writer,
-    /// Writes the round that is under way, while the next one is filled.
-    pub(super) press: Press,
+    /// Writes one group of frames to the disk while the appender fills the next group.
+    pub(super) flusher: Flusher,
     pub(super) under_way: Option<Round>,
     pub(super) round: Round,
     pub(super) disk: Arc<dyn Disk>,
     /// Locked while the position of a destination is saved.
-    pub(super) places: Arc<Mutex<()>>,
-    pub(super) orders: Receiver<Order>,
-    /// Gets the writer when the orders have ended, or the error that ended the scribe.
+    pub(super) cursor_lock: Arc<Mutex<()>>,
+    pub(super) requests: Receiver<Request>,
+    /// Receives the writer after a clean stop, or the error that stopped the appender.
     pub(super) done: Sender<Result<Writer>>,
     pub(super) retention: Retention,
     pub(super) now: fn() -> Micros,
     /// When `tidy` ran last.
     pub(super) tidied: Instant,
-    /// The readers and snapshots that were already reported for keeping more than the limits allow.
-    pub(super) told: Vec<Held>,
+    /// The readers and snapshots that hold back retention and were already logged.
+    pub(super) reported: Vec<Held>,
     /// Bytes of pages in the current snapshot.
-    pub(super) taken: u64,
-    /// Bytes of pages since the room was last checked.
-    pub(super) unseen: u64,
+    pub(super) snapshot_bytes: u64,
+    /// Bytes of snapshot pages that were written since the last check of free space.
+    pub(super) unchecked_bytes: u64,
 }
 
-fn who(held: &Held) -> String {
+fn describe(held: &Held) -> String {
     match &held.by {
         Holder::Reader(name) => format!("stream {name}"),
         Holder::Snapshot(number) => format!("snapshot {number}"),
@@ -117,7 +117,7 @@ fn who(held: &Held) -> String {
 }
 
 /// Returns whether a snapshot that has taken `taken` bytes may take `more`, if the disk has `free` bytes. A snapshot
-/// never takes more than it leaves to changes.
+/// must leave more space free than it takes.
 fn leaves_as_much(free: u64, taken: u64, more: u64) -> bool {
     free.saturating_sub(more) > taken.saturating_add(more)
 }
@@ -130,7 +130,7 @@ fn pass_full<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-impl Scribe {
+impl Appender {
     pub(super) fn start(self) -> std::io::Result<std::thread::JoinHandle<()>> {
         std::thread::Builder::new().name("journal".into()).spawn(move || {
             let done = self.done.clone();
@@ -145,7 +145,7 @@ impl Scribe {
     }
 
     fn run(mut self) -> Result<Writer> {
-        self.show();
+        self.update_snapshot_metric();
         // LIMIT: a group of this many bytes is written even if more batches are waiting, because its fsync costs little
         // compared with the rest of the write. The other half of `waiting_bytes` is for the next group.
         let group = self.writer.waiting_bytes() / 2;
@@ -154,8 +154,8 @@ impl Scribe {
                 self.tidy(None)?;
             }
             select! {
-                recv(self.orders) -> order => match order {
-                    Ok(order) => self.take_in(order)?,
+                recv(self.requests) -> request => match request {
+                    Ok(request) => self.add_to_round(request)?,
                     Err(_) => {
                         self.flush()?;
                         // The round that was being filled is durable now, too.
@@ -167,31 +167,30 @@ impl Scribe {
                         return Ok(self.writer);
                     }
                 },
-                recv(self.press.went()) -> said => {
-                    let ended = self.press.ended(said);
-                    self.went(ended)?;
+                recv(self.flusher.results()) -> received => {
+                    let ended = self.flusher.ended(received);
+                    self.write_ended(ended)?;
                 }
                 default(TIDY_EVERY.saturating_sub(self.tidied.elapsed())) => {}
             }
-            let more = !self.orders.is_empty();
-            if !self.round.any || self.press.is_busy() || (more && self.round.bytes < group) {
+            let more = !self.requests.is_empty();
+            if !self.round.any || self.flusher.is_busy() || (more && self.round.bytes < group) {
                 continue;
             }
             let many = self.round.bytes >= MANY;
             self.begin();
             if more || many {
-                self.press.begin();
+                self.flusher.begin();
             } else {
                 let ended = self.writer.put().map(drop);
-                self.went(ended)?;
+                self.write_ended(ended)?;
             }
         }
     }
 
-    /// Adds `order` to the current round.
-    fn take_in(&mut self, order: Order) -> Result<()> {
-        match order {
-            Order::Batch(number, batch) => {
+    fn add_to_round(&mut self, request: Request) -> Result<()> {
+        match request {
+            Request::Batch(number, batch) => {
                 self.append(&batch)?;
                 self.round.last = number;
                 self.round.bytes += batch.bytes();
@@ -199,7 +198,7 @@ impl Scribe {
                     self.round.closed.advance(&batch.partition, batch.upto());
                 }
             }
-            Order::Step(step, answer) => {
+            Request::Step(step, answer) => {
                 let done = self.step(&step)?;
                 self.round.answers.push((done, answer));
             }
@@ -217,7 +216,7 @@ impl Scribe {
     }
 
     /// Handles the result of a write. If the disk is full, waits for room.
-    fn went(&mut self, ended: Result<()>) -> Result<()> {
+    fn write_ended(&mut self, ended: Result<()>) -> Result<()> {
         match ended {
             Ok(()) => self.hub.paused(None),
             Err(error) => self.wait_for_room(error)?,
@@ -226,7 +225,7 @@ impl Scribe {
         Ok(())
     }
 
-    /// Reports that the round under way is durable, and answers its steps.
+    /// Publishes the round that has just become durable, and replies to its snapshot steps.
     fn settle(&mut self) {
         let Some(round) = self.under_way.take() else { return };
         assert!(self.writer.durable() >= round.sequence, "a round must be durable before it is settled");
@@ -238,26 +237,26 @@ impl Scribe {
     }
 
     /// Saves what destinations need, applies retention, and forgets ended partitions. Returns whether a segment was
-    /// removed. A full disk is no error here. `full` is as in [`Scribe::retain`].
-    fn tidy(&mut self, full: Option<Outrun>) -> Result<bool> {
+    /// removed. A full disk is no error here. `full` is as in [`Appender::retain`].
+    fn tidy(&mut self, full: Option<Eviction>) -> Result<bool> {
         let now = (self.now)();
         self.tidied = Instant::now();
         let Some(done) = pass_full(self.retain(now, full))? else { return Ok(false) };
-        self.tell(&done);
+        self.report(&done);
         gauge!(names::JOURNAL_BYTES, "journal" => self.name.clone()).set(done.bytes as f64);
         if self.hub.snapshot().is_some_and(|snapshot| snapshot.began < done.oldest) {
             self.hub.set_snapshot(None);
         }
-        self.show();
+        self.update_snapshot_metric();
         self.forget(now)?;
         Ok(done.removed > 0)
     }
 
-    /// Saves what each destination still needs, and removes segments that nothing needs: those beyond the limits, or on
-    /// a full disk the oldest one, however new it is. `full` is set if the disk is full, and says which snapshots and
-    /// readers may lose segments that they need.
-    fn retain(&self, now: Micros, full: Option<Outrun>) -> Result<Retained> {
-        let _alone = lock(&self.places);
+    /// Saves what each destination still needs, and removes unneeded segments that exceed the limits. If the disk is
+    /// full, `full` is set, and the oldest segment may go at any age. `full` says which snapshots and readers may lose
+    /// segments that they need.
+    fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
+        let _alone = lock(&self.cursor_lock);
         let needs = self.hub.needs();
         for (name, sequence) in &needs {
             // If this position cannot be saved, the journal keeps more than necessary, which does no harm. If the disk
@@ -302,14 +301,14 @@ impl Scribe {
         Cursor::new(name, sequence, moved).write(&*self.disk)
     }
 
-    /// Forgets the ended partitions that neither the source nor any remaining frame names.
+    /// Forgets each ended partition that the source no longer lists and no remaining frame mentions.
     fn forget(&mut self, now: Micros) -> Result<()> {
         let over = self.hub.unnamed();
         if over.is_empty() {
             return Ok(());
         }
         // Ignore damage here: readers report it when they get there.
-        let gone = self.writer.untold(over).unwrap_or_default();
+        let gone = self.writer.ended_before_oldest_frame(over).unwrap_or_default();
         if !gone.is_empty() && pass_full(self.writer.forget(&gone, now))?.is_some() {
             self.round.any = true;
         }
@@ -318,24 +317,24 @@ impl Scribe {
 
     /// Warns once about each reader or snapshot that keeps the journal above its limits. Also logs which readers and
     /// snapshots have lost segments that they needed.
-    fn tell(&mut self, done: &Retained) {
-        for held in done.held.iter().filter(|held| self.told.iter().all(|told| told.by != held.by)) {
+    fn report(&mut self, done: &Retained) {
+        for held in done.held.iter().filter(|held| self.reported.iter().all(|reported| reported.by != held.by)) {
             tracing::warn!(
-                by = %who(held),
+                by = %describe(held),
                 bytes = done.bytes,
                 "the journal exceeds its limits, because the stream or snapshot in `by` still needs its oldest part"
             );
         }
-        self.told.clone_from(&done.held);
+        self.reported.clone_from(&done.held);
         for outrun in &done.outrun {
             match &outrun.by {
                 Holder::Reader(_) => tracing::error!(
-                    by = %who(outrun),
+                    by = %describe(outrun),
                     "the journal reached `max_bytes` and removed changes that this stream still needs; the stream will \
                      resync"
                 ),
                 Holder::Snapshot(_) => tracing::error!(
-                    by = %who(outrun),
+                    by = %describe(outrun),
                     "the journal reached `max_bytes`, or its disk is full, and removed a snapshot; you can no longer \
                      restore every moment within `retain`"
                 ),
@@ -344,13 +343,13 @@ impl Scribe {
     }
 
     /// Updates the metric that says when the last complete snapshot ended.
-    fn show(&self) {
+    fn update_snapshot_metric(&self) {
         let ended = self.hub.snapshot().map_or(f64::NAN, |snapshot| snapshot.ended_at as f64 / 1e6);
         gauge!(names::JOURNAL_SNAPSHOT, "journal" => self.name.clone()).set(ended);
     }
 
-    /// Writes a step of a snapshot. If too much is waiting for the disk, makes that durable first. The inner error is
-    /// for the sender of the step; the outer one ends the scribe.
+    /// Writes a step of a snapshot. If the write buffer is full, flushes it first. The inner error is for the sender of
+    /// the step; the outer one ends the appender.
     fn step(&mut self, step: &Step) -> Result<Result<u64>> {
         Ok(match self.try_step(step) {
             Err(error) if error.fault() == Fault::Transient => {
@@ -365,25 +364,25 @@ impl Scribe {
         let now = (self.now)();
         match step {
             Step::Begin(head, bytes) => {
-                (self.taken, self.unseen) = (0, 0);
+                (self.snapshot_bytes, self.unchecked_bytes) = (0, 0);
                 self.room(*bytes)?;
                 self.writer.begin_snapshot(head, now)
             }
             Step::Page(snapshot, batch) => {
-                if self.unseen >= ROOM_EVERY {
+                if self.unchecked_bytes >= ROOM_EVERY {
                     self.room(0)?;
-                    self.unseen = 0;
+                    self.unchecked_bytes = 0;
                 }
                 self.writer.append_page(*snapshot, batch, now)?;
-                self.taken += batch.bytes() as u64;
-                self.unseen += batch.bytes() as u64;
+                self.snapshot_bytes += batch.bytes() as u64;
+                self.unchecked_bytes += batch.bytes() as u64;
                 Ok(*snapshot)
             }
             Step::End(snapshot, head, whole) => {
                 self.writer.end_snapshot(*snapshot, head, *whole, now)?;
                 if *whole {
                     self.hub.set_snapshot(self.writer.snapshots().last().copied());
-                    self.show();
+                    self.update_snapshot_metric();
                 }
                 Ok(*snapshot)
             }
@@ -402,7 +401,7 @@ impl Scribe {
             )));
         }
         match self.disk.free() {
-            Some(free) if !leaves_as_much(free, self.taken, bytes) => Err(Error::config(format!(
+            Some(free) if !leaves_as_much(free, self.snapshot_bytes, bytes) => Err(Error::config(format!(
                 "take a snapshot: the journal's disk has {} MiB free, and a snapshot may take at most half of the free \
                  space; make room there, or set `snapshot_every: never`",
                 free >> 20
@@ -411,7 +410,7 @@ impl Scribe {
         }
     }
 
-    /// Appends `batch` to the journal. If too much is waiting for the disk, makes that durable first.
+    /// Appends `batch` to the journal. If the write buffer is full, flushes it first.
     fn append(&mut self, batch: &Batch) -> Result<()> {
         if !self.hub.has_moved() && batch.rows().any(|row| row.op == Op::Patch && row.from.is_some()) {
             self.hub.moved();
@@ -427,28 +426,28 @@ impl Scribe {
         }
     }
 
-    /// Waits until the write under way is durable. If there is none, makes everything durable.
+    /// Waits for the write in progress. If there is none, flushes the whole write buffer.
     fn flush_some(&mut self) -> Result<()> {
-        if !self.press.is_busy() {
+        if !self.flusher.is_busy() {
             return self.flush();
         }
-        let ended = self.press.wait();
-        self.went(ended)
+        let ended = self.flusher.wait();
+        self.write_ended(ended)
     }
 
     /// Makes everything durable. On a full disk, waits for room until the capture is stopped.
     fn flush(&mut self) -> Result<()> {
-        let ended = self.press.wait();
-        self.went(ended)?;
+        let ended = self.flusher.wait();
+        self.write_ended(ended)?;
         let ended = self.writer.commit().map(drop);
-        self.went(ended)
+        self.write_ended(ended)
     }
 
     /// Handles the error of a write. If the disk is full, retries until everything is durable or the capture is
     /// stopped.
     fn wait_for_room(&mut self, mut error: Error) -> Result<()> {
         while error.fault() == Fault::Transient {
-            if self.hub.is_deserted() {
+            if self.hub.is_stopped() {
                 return Err(error);
             }
             let free = self.disk.free();
@@ -475,11 +474,11 @@ impl Scribe {
     /// Removes segments from a full disk. Returns whether it has removed any. Removes nothing that a destination needs,
     /// unless the journal exceeds `max_bytes`.
     fn make_room(&mut self) -> Result<bool> {
-        let unneeded = Some(Outrun::Nothing);
+        let unneeded = Some(Eviction::Nothing);
         // The current snapshot cannot continue, so give it up and free its pages.
         Ok(self.tidy(unneeded)?
             || (self.writer.give_up_snapshot() && self.tidy(unneeded)?)
-            || self.tidy(Some(Outrun::Snapshots))?)
+            || self.tidy(Some(Eviction::Snapshots))?)
     }
 }
 

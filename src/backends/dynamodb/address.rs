@@ -14,9 +14,9 @@ use crate::aws::parts;
 
 /// The address of a client's last request, without its path.
 #[derive(Clone, Debug, Default)]
-pub struct Way(Arc<Mutex<Option<String>>>);
+pub struct LastAddress(Arc<Mutex<Option<String>>>);
 
-impl Way {
+impl LastAddress {
     /// Returns the address, and the proxy if there is one; `None` before the first request.
     pub fn name(&self) -> Option<String> {
         let url = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
@@ -34,7 +34,7 @@ fn proxy(url: &str, rules: &Matcher) -> Option<String> {
     Some(format!("{}{port}", found.uri().host()?))
 }
 
-impl Intercept for Way {
+impl Intercept for LastAddress {
     fn name(&self) -> &'static str {
         "driftless-way"
     }

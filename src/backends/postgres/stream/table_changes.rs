@@ -22,11 +22,11 @@ use crate::backends::postgres::fingerprint;
 use crate::backends::postgres::shape::Shape;
 use crate::error::{Error, Result};
 
-pub(super) type Tables = BTreeMap<TableName, Known>;
+pub(super) type Tables = BTreeMap<TableName, TableState>;
 
-/// What the stream remembers of a table.
+/// The state of a table, recorded to detect later changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct TableState {
     /// The object id, which distinguishes the table from earlier ones of the same name.
     pub(super) oid: u32,
     /// How the table is published, see [`State::fingerprint`]; empty if unknown.
@@ -35,7 +35,7 @@ pub(super) struct Known {
     definition: String,
 }
 
-impl Known {
+impl TableState {
     /// Whether the stream has every change made to the table between the catalog states `self` and `now`.
     fn goes_on(&self, now: &Self) -> bool {
         let is_published_alike = self.published.is_empty() || self.published == now.published;
@@ -43,15 +43,15 @@ impl Known {
     }
 }
 
-/// The differences between the catalog and the tables that the stream remembers.
+/// The differences between the source's catalog now and at the last pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct News {
+pub(super) struct Differences {
     /// Tables whose changes are not all in the stream: no longer published, published without a pin, or altered.
-    pub(super) torn: Vec<TableName>,
+    pub(super) incomplete: Vec<TableName>,
     /// Renamed tables: the old name, then the new one.
     pub(super) renamed: Vec<(TableName, TableName)>,
     /// Tables to which partitions with rows were attached.
-    pub(super) regrouped: Vec<TableName>,
+    pub(super) attached: Vec<TableName>,
     /// Tables that the next pin adds.
     pub(super) added: Vec<TableName>,
     /// The number of tables for which an operator must act.
@@ -73,18 +73,19 @@ struct Facts<'a> {
     state: State,
     /// Published tables without a key. The server refuses updates of them.
     broken: Vec<TableName>,
-    /// Unpublished tables that need a key before they are published, each with the tables or partitions that lack one.
-    /// Otherwise the server would refuse updates of those.
-    strays: BTreeMap<TableName, Vec<TableName>>,
+    /// Unpublished tables, each with its parts (itself or its partitions) that lack a key. If they were published, the
+    /// server would refuse updates of those parts.
+    keyless: BTreeMap<TableName, Vec<TableName>>,
     /// Unpublished tables that the role may not add to the publication.
     foreign: BTreeSet<TableName>,
     /// Whether the configuration lets driftless alter the publication.
     manage: bool,
 }
 
-/// Returns what the stream remembers of `tables`, by name.
+/// Returns the state of each of `tables`, by name.
 pub(super) fn names(tables: &[Shape]) -> Tables {
-    let known = |shape: &Shape| Known { oid: shape.oid, definition: fingerprint::of(shape), published: String::new() };
+    let known =
+        |shape: &Shape| TableState { oid: shape.oid, definition: fingerprint::of(shape), published: String::new() };
     tables.iter().map(|shape| (TableName::new(&shape.schema, &shape.name), known(shape))).collect()
 }
 
@@ -95,19 +96,19 @@ pub(super) async fn look(
     publication: (&str, bool),
     found: &Found,
     known: &mut Option<Tables>,
-) -> Result<News> {
+) -> Result<Differences> {
     let Some(facts) = Facts::ask(client, publication, found).await? else {
         // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
-        return Ok(News { torn: names(&found.tables).into_keys().collect(), ..News::default() });
+        return Ok(Differences { incomplete: names(&found.tables).into_keys().collect(), ..Differences::default() });
     };
     let known = known.get_or_insert_with(|| facts.published());
-    let news = facts.judge(known);
+    let diff = facts.compare(known);
     for (table, now) in facts.found {
         if let Some(before) = known.get_mut(&table).filter(|before| before.goes_on(&now)) {
             *before = now;
         }
     }
-    Ok(news)
+    Ok(diff)
 }
 
 /// Returns the tables that a new pin of a stream can include: all but those for which an operator must act first.
@@ -116,7 +117,7 @@ pub(super) async fn look(
 /// Refused if a published table can no longer be replicated.
 pub(super) async fn pinnable(client: &Client, publication: (&str, bool), found: &Found) -> Result<Tables> {
     let Some(mut facts) = Facts::ask(client, publication, found).await? else { return Ok(names(&found.tables)) };
-    refuse(&facts.judge(&Tables::new()).lost)?;
+    refuse(&facts.compare(&Tables::new()).lost)?;
     let blocked = facts.blocked();
     // If all tables are blocked, return them all: publishing them fails, and the error tells the operator what to do.
     if blocked.len() < facts.found.len() {
@@ -149,9 +150,9 @@ impl<'a> Facts<'a> {
         let mut facts = Self { publication: name, found, refused, state, broken, manage, ..Self::default() };
         for table in facts.missing() {
             let one = BTreeSet::from([table.clone()]);
-            let strays = publication::unidentified(client, &one).await?;
-            if !strays.is_empty() {
-                facts.strays.insert(table, strays);
+            let keyless = publication::without_identity(client, &one).await?;
+            if !keyless.is_empty() {
+                facts.keyless.insert(table, keyless);
             } else if !may_add(client, name, &one).await? {
                 facts.foreign.insert(table);
             }
@@ -171,24 +172,24 @@ impl<'a> Facts<'a> {
     /// Returns the tables that can be replicated only after an operator has acted.
     fn blocked(&self) -> BTreeSet<TableName> {
         let mut missing = self.missing();
-        missing.retain(|table| !self.manage || self.foreign.contains(table) || self.strays.contains_key(table));
+        missing.retain(|table| !self.manage || self.foreign.contains(table) || self.keyless.contains_key(table));
         missing
     }
 
-    fn judge(&self, known: &Tables) -> News {
+    fn compare(&self, known: &Tables) -> Differences {
         let (missing, blocked) = (self.missing(), self.blocked());
         let mut why: Vec<String> = self.refused.iter().map(|r| format!("{}: {}", r.table, r.why)).collect();
-        if !self.strays.is_empty() {
-            let strays = self.strays.values().flatten();
-            let full = strays.clone().map(|table| format!("alter table {table} replica identity full"));
+        if !self.keyless.is_empty() {
+            let keyless = self.keyless.values().flatten();
+            let full = keyless.clone().map(|table| format!("alter table {table} replica identity full"));
             why.push(format!(
                 "{}: not published, because the server would refuse updates of a published table without a key; give \
                  each a primary key that is not deferrable, or run: {}",
-                list(strays),
+                list(keyless),
                 full.collect::<Vec<_>>().join("; ")
             ));
         }
-        let mut by_hand = blocked.iter().filter(|table| !self.strays.contains_key(table)).peekable();
+        let mut by_hand = blocked.iter().filter(|table| !self.keyless.contains_key(table)).peekable();
         if by_hand.peek().is_some() {
             let reason = if self.manage {
                 "only the owner of the tables and the publication may add them"
@@ -206,7 +207,7 @@ impl<'a> Facts<'a> {
             why.push(format!("the source refuses updates of published tables without a key; run: {statement}"));
         }
         let published = |refusal: &&Refusal| self.state.tables.keys().any(|table| table.text() == refusal.table);
-        let (mut torn, mut renamed, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut incomplete, mut renamed, mut added) = (Vec::new(), Vec::new(), Vec::new());
         for (table, now) in &self.found {
             let same_oid = known.iter().find(|(_, known)| known.oid == now.oid);
             if let (None, Some((before, _))) = (known.get(table), same_oid) {
@@ -218,13 +219,13 @@ impl<'a> Facts<'a> {
                 (true, None) if blocked.contains(table) => {}
                 (true, None) => added.push(table.clone()),
                 // The table was published by hand and never copied, or was altered, or is no longer published.
-                (false, _) | (true, Some(_)) => torn.push(table.clone()),
+                (false, _) | (true, Some(_)) => incomplete.push(table.clone()),
             }
         }
-        News {
-            torn,
+        Differences {
+            incomplete,
             renamed,
-            regrouped: Vec::new(),
+            attached: Vec::new(),
             added,
             stuck: self.refused.len() + blocked.len(),
             why: why.join("; "),
@@ -233,7 +234,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-impl News {
+impl Differences {
     /// Returns why the stream must start again from a pin, if it must.
     pub(super) fn gap(&self) -> Option<String> {
         if !self.renamed.is_empty() {
@@ -244,27 +245,27 @@ impl News {
                 renamed.join(", ")
             ));
         }
-        let what = match (&self.torn[..], &self.regrouped[..], &self.added[..]) {
+        let what = match (&self.incomplete[..], &self.attached[..], &self.added[..]) {
             ([], [], []) => return None,
             ([], [], added) => format!(
                 "new tables of the source match `tables`: {}; driftless publishes them, and a resync copies them",
                 list(added.iter())
             ),
-            ([], regrouped, _) => format!(
+            ([], attached, _) => format!(
                 "partitions that already held rows were attached to {}; a resync corrects the copy",
-                list(regrouped.iter())
+                list(attached.iter())
             ),
-            (torn, ..) => format!(
+            (incomplete, ..) => format!(
                 "the stream lacks changes of {}, because the table or the publication was changed; a resync corrects \
                  the copy",
-                list(torn.iter())
+                list(incomplete.iter())
             ),
         };
         Some(format!("follow PostgreSQL: {what}"))
     }
 
-    /// Reports new tables instead of ending the stream for them. A pin waits for all open transactions, and meanwhile
-    /// no table would be followed.
+    /// Postpones the copy of new tables: only reports them, and lets the stream continue. A pin would wait for all open
+    /// transactions, and replication of all tables would pause meanwhile.
     pub(super) fn postpone(&mut self) {
         let added = std::mem::take(&mut self.added);
         self.stuck += added.len();
@@ -299,7 +300,7 @@ mod tests {
 
     fn tables(names: &[&str]) -> Tables {
         // The oid of `a` is 7.
-        let known = |name: &str| Known { oid: u32::from(name.as_bytes()[0]) - 90, ..Known::default() };
+        let known = |name: &str| TableState { oid: u32::from(name.as_bytes()[0]) - 90, ..TableState::default() };
         names.iter().map(|name| (TableName::new("public", *name), known(name))).collect()
     }
 
@@ -323,40 +324,44 @@ mod tests {
 
     #[test]
     fn renamed_table_is_found_under_its_new_name() {
-        let known = |oid| Known { oid, ..Known::default() };
+        let known = |oid| TableState { oid, ..TableState::default() };
         let found = [(TableName::new("public", "a"), known(9)), (TableName::new("public", "old"), known(7))];
-        let news = Facts { found: found.into(), ..facts(&[], &["old"]) }.judge(&tables(&["a"]));
+        let diff = Facts { found: found.into(), ..facts(&[], &["old"]) }.compare(&tables(&["a"]));
         let renamed = vec![(TableName::new("public", "a"), TableName::new("public", "old"))];
-        assert_eq!((&news.torn, &news.renamed), (&listed(&["a"]), &renamed));
-        assert!(news.gap().unwrap().contains("\"public\".\"a\" is now \"public\".\"old\""));
+        assert_eq!((&diff.incomplete, &diff.renamed), (&listed(&["a"]), &renamed));
+        assert!(diff.gap().unwrap().contains("\"public\".\"a\" is now \"public\".\"old\""));
     }
 
     #[test]
     fn new_table_is_added_although_others_need_an_operator() {
         let refusal = [Refusal { table: "public.c".into(), why: "it has no key".into() }];
         let known = tables(&["a"]);
-        let added = |names: &[&str]| News { added: listed(names), ..News::default() };
-        let torn = |names: &[&str]| News { torn: listed(names), ..News::default() };
-        assert_eq!(facts(&["a"], &["a"]).judge(&known), News::default());
-        assert_eq!(facts(&["a", "b"], &["a"]).judge(&known), added(&["b"]));
+        let added = |names: &[&str]| Differences { added: listed(names), ..Differences::default() };
+        let incomplete = |names: &[&str]| Differences { incomplete: listed(names), ..Differences::default() };
+        assert_eq!(facts(&["a"], &["a"]).compare(&known), Differences::default());
+        assert_eq!(facts(&["a", "b"], &["a"]).compare(&known), added(&["b"]));
         assert_eq!(
-            facts(&["a", "b"], &["a", "b"]).judge(&known),
-            torn(&["b"]),
+            facts(&["a", "b"], &["a", "b"]).compare(&known),
+            incomplete(&["b"]),
             "added to the publication, but never copied"
         );
-        assert_eq!(facts(&["a"], &[]).judge(&known), torn(&["a"]), "dropped and created again");
+        assert_eq!(facts(&["a"], &[]).compare(&known), incomplete(&["a"]), "dropped and created again");
         let now = |now| Facts { found: [(TableName::new("public", "a"), now)].into(), ..facts(&[], &["a"]) };
-        let anew = now(Known { oid: 8, ..Known::default() });
-        assert_eq!(anew.judge(&known), torn(&["a"]), "created again, and added to the publication by hand");
-        let entry = |entry: &str| Known { oid: 7, published: entry.into(), ..Known::default() };
+        let anew = now(TableState { oid: 8, ..TableState::default() });
+        assert_eq!(anew.compare(&known), incomplete(&["a"]), "created again, and added to the publication by hand");
+        let entry = |entry: &str| TableState { oid: 7, published: entry.into(), ..TableState::default() };
         let before = Tables::from([(TableName::new("public", "a"), entry("1"))]);
-        assert_eq!(now(entry("1")).judge(&before), News::default());
-        assert_eq!(now(entry("2")).judge(&before), torn(&["a"]), "removed from the publication and added again");
+        assert_eq!(now(entry("1")).compare(&before), Differences::default());
+        assert_eq!(
+            now(entry("2")).compare(&before),
+            incomplete(&["a"]),
+            "removed from the publication and added again"
+        );
         let partly = Facts { state: State { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
-        assert_eq!(partly.judge(&known), torn(&["a"]), "the publication leaves out some kinds of changes");
-        let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.judge(&known);
-        assert_eq!((unmanaged.torn, unmanaged.stuck), (listed(&["a"]), 1), "an operator must add the table");
-        assert_eq!(facts(&[], &["a"]).judge(&known), News::default(), "a dropped table needs no action");
+        assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
+        let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
+        assert_eq!((unmanaged.incomplete, unmanaged.stuck), (listed(&["a"]), 1), "an operator must add the table");
+        assert_eq!(facts(&[], &["a"]).compare(&known), Differences::default(), "a dropped table needs no action");
         let b = TableName::new("public", "b");
         let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
         for (what, facts, new, says) in [
@@ -380,16 +385,16 @@ mod tests {
             ),
             (
                 "a partition without a key",
-                Facts { strays: stray, ..facts(&["a", "b", "d"], &["a"]) },
+                Facts { keyless: stray, ..facts(&["a", "b", "d"], &["a"]) },
                 &["d"],
                 "\"public\".\"b1\" replica identity full",
             ),
         ] {
-            let news = facts.judge(&known);
-            assert_eq!(news.added, added(new).added, "{what}");
-            assert!(news.stuck == 1 && news.why.ends_with(says) && news.lost.is_empty(), "{what}: {news:?}");
+            let diff = facts.compare(&known);
+            assert_eq!(diff.added, added(new).added, "{what}");
+            assert!(diff.stuck == 1 && diff.why.ends_with(says) && diff.lost.is_empty(), "{what}: {diff:?}");
         }
-        let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.judge(&known);
+        let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.compare(&known);
         assert_eq!(
             refuse(&lost.lost).unwrap_err().fault(),
             crate::error::Fault::Refused,

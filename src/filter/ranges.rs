@@ -5,20 +5,20 @@
 
 use crate::store::{between, bounds};
 
-/// Returns the names of the ranges, but joins two ranges if the key at which they meet is secret. `may_tell` says
+/// Returns the names of the ranges, but joins two ranges if the key at which they meet is secret. `may_show` says
 /// whether a key may be shown. Returns `None` if a name has another form, or if a name would still reveal a secret key.
-pub(super) fn told(names: &[String], may_tell: impl Fn(&[u8]) -> bool) -> Option<Vec<String>> {
+pub(super) fn hide_secret_bounds(names: &[String], may_show: impl Fn(&[u8]) -> bool) -> Option<Vec<String>> {
     let mut joined: Vec<Name<'_>> = Vec::with_capacity(names.len());
     for name in names {
         let name = Name::read(name)?;
         match joined.last_mut().filter(|last| last.table == name.table && last.to == name.from && !name.from.is_empty())
         {
-            Some(last) if !may_tell(&name.from) => last.to = name.to,
+            Some(last) if !may_show(&name.from) => last.to = name.to,
             _ => joined.push(name),
         }
     }
-    let silent = |bound: &[u8]| bound.is_empty() || may_tell(bound);
-    let all = joined.iter().all(|name| silent(&name.from) && silent(&name.to));
+    let is_public = |bound: &[u8]| bound.is_empty() || may_show(bound);
+    let all = joined.iter().all(|name| is_public(&name.from) && is_public(&name.to));
     all.then(|| joined.iter().map(|name| format!("{}{}", name.table, between(&name.from, &name.to))).collect())
 }
 
@@ -42,7 +42,7 @@ mod tests {
 
     fn joined(names: &[&str]) -> Option<Vec<String>> {
         let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-        told(&names, |key| !key.starts_with(b"s"))
+        hide_secret_bounds(&names, |key| !key.starts_with(b"s"))
     }
 
     #[test]

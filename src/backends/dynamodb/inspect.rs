@@ -1,8 +1,8 @@
 //! Reads the records of streams from the checkpoint table, see [`super::ledger`].
 //!
-//! A plain read, even a consistent one, may see one item of a commit and not yet another. So a claim that continues
-//! from a lane's positions first makes sure that no commit under an older epoch can be applied any more. Then it reads
-//! the lane's own item and the positions in one transaction.
+//! A plain read, even a consistent one, may see one item of a commit and not yet another. So a claim first raises the
+//! lane's epoch, which fences off all older commits. Then it reads the lane's own item and the positions in one
+//! transaction.
 
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
 use tokio::time::sleep;
@@ -27,8 +27,8 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<Known<Own
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
         let answer = access
-            .try_ask(|client| {
-                let question = client
+            .try_send(|client| {
+                let request = client
                     .query()
                     .table_name(&access.options().checkpoints)
                     .consistent_read(true)
@@ -36,7 +36,7 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<Known<Own
                     .expression_attribute_names("#stream", ledger::STREAM)
                     .expression_attribute_values(":stream", s(stream.as_str()))
                     .set_exclusive_start_key(start.clone());
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
         let answer = match answer {
@@ -52,8 +52,8 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<Known<Own
     }
 }
 
-/// Reads the lane `number` with its positions, and the frontier that the previous division had reached. All of them are
-/// from one moment. The lane is `None` if it has no record.
+/// Reads the lane `number`, its positions and the frontier of the previous division in one transaction. The lane is
+/// `None` if it has no record.
 pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
     let mut records = vec![ledger::lane(division, number), ledger::beat(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
@@ -67,9 +67,9 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
     let mut tries = TRIES;
     let answer = loop {
         let answer = access
-            .try_ask(|client| {
-                let question = client.transact_get_items().set_transact_items(Some(gets.clone()));
-                async move { question.send().await }
+            .try_send(|client| {
+                let request = client.transact_get_items().set_transact_items(Some(gets.clone()));
+                async move { request.send().await }
             })
             .await?;
         match answer {
@@ -101,7 +101,7 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
 }
 
 /// Reads the positions of every lane in `known` again, so that all items of a lane are from one moment.
-pub async fn exact(access: &Access, stream: &StreamId, known: &mut Known<Own>) -> Result<()> {
+pub async fn reread_lanes(access: &Access, stream: &StreamId, known: &mut Known<Own>) -> Result<()> {
     for (number, held) in (0..).zip(&mut known.record.lanes) {
         match lane(access, stream, &known.own.division, number).await? {
             (Some(found), base) => *held = found.record(&base),
@@ -125,26 +125,26 @@ pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours
     let mut start = None::<Attributes>;
     loop {
         let answer = access
-            .ask("read the records of all streams", |client| {
-                let question = client
+            .send("read the records of all streams", |client| {
+                let request = client
                     .scan()
                     .table_name(&access.options().checkpoints)
                     .consistent_read(true)
                     .filter_expression("#record = :one OR #stream = :held")
                     .expression_attribute_names("#record", ledger::RECORD)
                     .expression_attribute_names("#stream", ledger::STREAM)
-                    .expression_attribute_values(":one", s(ledger::ONE))
-                    .expression_attribute_values(":held", s(ledger::HELD))
+                    .expression_attribute_values(":one", s(ledger::MAIN))
+                    .expression_attribute_values(":held", s(ledger::RESERVED))
                     .set_exclusive_start_key(start.clone());
-                async move { question.send().await }
+                async move { request.send().await }
             })
             .await?;
         for item in answer.items() {
             let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
             let name = text(ledger::STREAM);
             if name.starts_with('!') {
-                // The filter also finds the mark `MADE` of a table that is named `stream`.
-                if name == ledger::HELD && text(ledger::RECORD) == access.table() {
+                // The filter also finds the marker `UNFINISHED` of a table that is named `stream`.
+                if name == ledger::RESERVED && text(ledger::RECORD) == access.table() {
                     found.proof = Some(text("By").to_owned());
                 }
                 continue;

@@ -1,0 +1,94 @@
+//! Invalidates the journal's registered readers when the source's history was replaced.
+//!
+//! A source can lose the end of its log in a failover, or when it is restored from a backup. Then it writes other
+//! changes, and soon reaches positions that destinations already have. Their old checkpoints would seem valid, although
+//! the destinations lack some of the new changes. So when the relay detects the loss, it invalidates all registered
+//! readers before it writes the gap. The flag is in each reader's file, so it survives a restart.
+//!
+//! Invariant: after the gap, an invalidated reader continues only from a position that the relay gave it or the source
+//! accepted.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use super::{Relay, blocking, lock};
+use crate::error::{Error, Result};
+use crate::journal::Cursor;
+use crate::model::Checkpoint;
+
+/// A destination: the name of its stream, and its checkpoint.
+pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
+
+/// The checkpoint at which each stream may resume after the last gap. The relay pinned it, or the source accepted it.
+#[derive(Clone, Default)]
+pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
+
+impl ValidStarts {
+    /// Allows the stream `name` to resume at `start`.
+    pub(super) fn allow(&self, name: &str, start: &Checkpoint) {
+        lock(&self.0).insert(name.to_owned(), start.tail());
+    }
+
+    /// Fails if `reader` is invalidated, unless it may resume at the checkpoint `from`.
+    fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
+        let Some(reader) = reader.filter(|reader| reader.invalidated) else { return Ok(()) };
+        if lock(&self.0).get(&reader.name).is_some_and(|start| *start == from.tail()) {
+            return Ok(());
+        }
+        Err(Error::position_lost(format!(
+            "read the journal from {from}: {} reached that position before a gap in the journal, so the position may \
+             no longer be valid",
+            reader.name
+        )))
+    }
+}
+
+impl Relay {
+    /// Invalidates all registered readers, because the source's history was replaced. Leaves out `but`, a destination
+    /// whose checkpoint is also in the new history.
+    pub(super) async fn invalidate_readers(&self, but: Option<Destination<'_>>) -> Result<()> {
+        lock(&self.valid_starts.0).clear();
+        if let Some((name, from)) = but {
+            self.valid_starts.allow(name, from);
+        }
+        let (disk, cursor_lock, but) =
+            (self.disk()?, Arc::clone(&self.cursor_lock), but.map(|(name, _)| name.to_owned()));
+        blocking("mark the journal's readers after a gap", move || {
+            let _alone = lock(&cursor_lock);
+            let mut readers = Cursor::all(&*disk)?;
+            readers.retain(|reader| Some(&reader.name) != but.as_ref());
+            readers.into_iter().try_for_each(|reader| Cursor { invalidated: true, ..reader }.write(&*disk))
+        })
+        .await
+    }
+
+    /// Checks that a destination's checkpoint belongs to the source's current history.
+    ///
+    /// # Errors
+    /// PositionLost, when the checkpoint may belong to a history that was replaced.
+    pub(super) async fn check_history(&self, (name, from): Destination<'_>) -> Result<()> {
+        let (valid_starts, disk, name, from) = (self.valid_starts.clone(), self.disk()?, name.to_owned(), from.clone());
+        let check = move || valid_starts.check(Cursor::of(&*disk, &name)?.as_ref(), &from);
+        blocking("find a reader of the journal", check).await
+    }
+
+    /// Registers a destination, so that the journal keeps the frame `needs` and all later ones for it. Without `needs`,
+    /// an existing registration stays, and a new one keeps the whole journal.
+    ///
+    /// # Errors
+    /// PositionLost, when the source's history was replaced during this call.
+    pub(super) async fn register(&self, (name, from): Destination<'_>, needs: Option<u64>) -> Result<()> {
+        let (disk, cursor_lock, name) = (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
+        let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
+        blocking("register with the journal", move || {
+            let _alone = lock(&cursor_lock);
+            let reader = Cursor::of(&*disk, &name)?;
+            valid_starts.check(reader.as_ref(), &from)?;
+            if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated) {
+                return Ok(());
+            }
+            Cursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
+        })
+        .await
+    }
+}
