@@ -43,6 +43,9 @@ const INSPECT_EVERY: Duration = Duration::from_secs(10);
 const OVERHEAD: usize = 256;
 /// LIMIT: changes that are sorted by partition together. They stay in the processor's cache until they are sent.
 const GROUP: usize = 4096;
+/// LIMIT: records that wait in the client. One thread of the client compresses them all, and a writer that ran far
+/// ahead of it would only take processor time and cache from that thread.
+const QUEUE: usize = 3 * GROUP;
 
 /// LIMIT: heartbeats in the state. A cluster has a few auth servers, but each new one has a new name.
 const HEARTBEATS: usize = 32;
@@ -95,6 +98,7 @@ impl Transactions {
             ("message.timeout.ms", PATIENCE.as_millis().to_string()),
             ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
             ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
+            ("queue.buffering.max.messages", QUEUE.to_string()),
             ("compression.type", options.compression.into()),
             // Long enough for a partition's records of one group. Each transaction waits this long twice.
             ("linger.ms", "2".into()),
@@ -210,7 +214,7 @@ impl Lane {
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
             // process has claimed the stream.
-            if error.fault().passes() { Error::new(Fault::StageLost, error.to_string()) } else { error }
+            if error.fault().is_transient() { Error::new(Fault::StageLost, error.to_string()) } else { error }
         })
     }
 

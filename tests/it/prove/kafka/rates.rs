@@ -8,6 +8,7 @@ use driftless::config::{self, Config};
 use driftless::model::{Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, StreamMark};
 use driftless::pool::Pool;
 use driftless::sink::Writer;
+use driftless::source::Source;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{BorrowedMessage, OwnedMessage};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -19,11 +20,13 @@ use crate::support::teleport::{PgDb, items, uuid};
 use crate::support::{pg, port};
 
 const PARTITIONS: i32 = 8;
+/// The other side of a configuration whose topic is measured alone.
+const UNUSED: &str = "{ type: sqlite, path: unused }";
 /// Items in one commit. They take 27 MB, and a pipeline with the default `memory` commits up to 32 MiB.
 const COMMIT: usize = 50_000;
 
-/// Returns the changes of one commit: items with a value like Teleport's, of about half a KiB.
-fn changes(round: usize) -> Changes {
+/// Returns a commit of items with a value like Teleport's, of about half a KiB.
+fn commit(round: usize) -> Arc<Commit> {
     let mut batch = Batch::unpooled();
     let table = batch.table(&Arc::default());
     for n in (round * COMMIT..).take(COMMIT).map(|n| n as u64) {
@@ -35,15 +38,17 @@ fn changes(round: usize) -> Changes {
     let mut changes = Changes::default();
     let held = changes.hold(&Arc::new(batch));
     (0..COMMIT as u32).for_each(|index| _ = changes.pick(held, index));
-    changes
+    Arc::new(Commit { number: round as u64 + 2, changes, forget: Vec::new(), upto: Checkpoint::default() })
 }
 
 fn configured(src: &str, dst: &str) -> Config {
     config::parse("rates", &format!("src: {src}\ndst: {dst}\n"), &driftless::yaml::Process).unwrap()
 }
 
-/// Claims a topic, and marks it as complete, so that it can be pinned.
-async fn claim(route: &Route) -> Box<dyn Writer> {
+/// Claims a new topic, and marks it as complete, so that it can be pinned.
+async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
+    let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
+    let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
     let (stream, owner, scope) = (route.stream.clone(), Owner("rates".into()), route.scope.clone());
     let claim = Claim { stream, lane: 0, owner, scope, seen: None, still: None, foreign: false };
     let (_, mut writer) = route.sink.sink.as_ref().unwrap().claim(&claim).await.unwrap();
@@ -52,47 +57,55 @@ async fn claim(route: &Route) -> Box<dyn Writer> {
     writer
 }
 
-/// Writes `commits` commits into a topic, and reads them with one tail for each partition. Returns both durations.
-async fn ours(topic: &str, format: &str, commits: usize) -> [Duration; 2] {
-    let (broker, file) = (kafka::shared(), "{ type: sqlite, path: unused }");
-    let capture = configured(file, &broker.yaml(topic, &format!(", format: {format}")));
-    let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
-    let mut writer = claim(&route).await;
-    let applier = configured(&broker.yaml(topic, ""), file);
-    let mut pinned = Vec::new();
-    for pipeline in &applier.pipelines {
-        let source = Route::open(&applier, pipeline).unwrap().source.source.unwrap();
-        pinned.push((source.pin().await.unwrap(), source));
-    }
-    let commit = |round: usize| Commit {
-        number: round as u64 + 2,
-        changes: changes(round),
-        forget: Vec::new(),
-        upto: Checkpoint::default(),
-    };
-    let all: Vec<_> = (0..commits).map(commit).map(Arc::new).collect();
+/// Writes the commits, and returns the duration.
+async fn write(writer: &mut dyn Writer, commits: &[Arc<Commit>]) -> Duration {
     let begun = Instant::now();
-    for commit in &all {
+    for commit in commits {
         writer.commit(Arc::clone(commit)).await.unwrap();
     }
-    let written = begun.elapsed();
-    // Readers see a commit a moment after its answer, but always before the next one ends.
-    let (changes, upto) = Default::default();
-    writer.commit(Arc::new(Commit { number: commits as u64 + 2, changes, forget: Vec::new(), upto })).await.unwrap();
-    let begun = Instant::now();
-    let read = pinned.iter().map(async |(pin, source)| {
-        let (head, pool) = (source.head().await.unwrap(), Pool::for_memory(applier.memory_of_one()));
-        let (mut tail, mut count) = (source.tail(pin, &pool).await.unwrap(), 0);
-        loop {
-            let batch = tail.next().await.unwrap();
-            count += batch.len();
-            if batch.upto() >= head.get(&batch.partition) {
-                return count;
-            }
+    begun.elapsed()
+}
+
+/// A topic with the commits, and the source of each partition with its position before them.
+struct Filled {
+    topic: String,
+    memory: usize,
+    pinned: Vec<(Checkpoint, Arc<dyn Source>)>,
+}
+
+impl Filled {
+    async fn new(format: &str, commits: &[Arc<Commit>]) -> Self {
+        let (topic, mut pinned) = (name("rates"), Vec::new());
+        let mut writer = claim(&topic, format).await;
+        let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
+        for pipeline in &applier.pipelines {
+            let source = Route::open(&applier, pipeline).unwrap().source.source.unwrap();
+            pinned.push((source.pin().await.unwrap(), source));
         }
-    });
-    assert_eq!(futures_util::future::join_all(read).await.iter().sum::<usize>(), commits * COMMIT);
-    [written, begun.elapsed()]
+        write(writer.as_mut(), commits).await;
+        // Readers see a commit a moment after its answer, but always before the next one ends.
+        let (changes, forget, upto) = Default::default();
+        writer.commit(Arc::new(Commit { number: commits.len() as u64 + 2, changes, forget, upto })).await.unwrap();
+        Self { topic, memory: applier.memory_of_one(), pinned }
+    }
+
+    /// Reads all `count` changes with one tail for each partition, and returns the duration.
+    async fn read(&self, count: usize) -> Duration {
+        let begun = Instant::now();
+        let read = self.pinned.iter().map(async |(pin, source)| {
+            let (head, pool) = (source.head().await.unwrap(), Pool::for_memory(self.memory));
+            let (mut tail, mut count) = (source.tail(pin, &pool).await.unwrap(), 0);
+            loop {
+                let batch = tail.next().await.unwrap();
+                count += batch.len();
+                if batch.upto() >= head.get(&batch.partition) {
+                    return count;
+                }
+            }
+        });
+        assert_eq!(futures_util::future::join_all(read).await.iter().sum::<usize>(), count);
+        begun.elapsed()
+    }
 }
 
 /// Reads `count` records with a bare consumer, and returns the duration.
@@ -138,31 +151,40 @@ fn produce(records: &[OwnedMessage]) -> Duration {
     begun.elapsed()
 }
 
+/// Runs `round`, which measures each contestant once, `warm_up` times and then eleven times. Returns the median rates.
+fn rates<const N: usize>(count: usize, warm_up: usize, round: impl FnMut() -> [Duration; N]) -> [f64; N] {
+    let mut rounds: Vec<_> = std::iter::repeat_with(round).take(warm_up + 11).collect::<Vec<_>>().split_off(warm_up);
+    std::array::from_fn(|at| {
+        rounds.sort_by_key(|round| round[at]);
+        count as f64 / rounds[5][at].as_secs_f64()
+    })
+}
+
 #[test]
 fn both_halves_keep_up_with_bare_clients_at_full_size() {
-    let (runtime, commits) = (tokio::runtime::Runtime::new().unwrap(), pick(1, 10));
-    let mut least = f64::MAX;
-    for format in ["binary", "json"] {
-        // The first round warms the broker up. Each figure is the median of the other five.
-        let mut rounds = [(); 6].map(|()| {
-            let (topic, mut records) = (name("rates"), Vec::new());
-            let [written, read] = runtime.block_on(ours(&topic, format, commits));
-            let consumed = consume(&topic, commits * COMMIT, |record| _ = std::hint::black_box(record.payload()));
-            consume(&topic, commits * COMMIT, |record| records.push(record.detach()));
-            let presorted = produce(&records);
-            // A consumer returns long runs of one partition. A source mixes the partitions, also in memory.
-            records.sort_by_key(OwnedMessage::offset);
-            let all = [written, produce(&records.clone()), presorted, read, consumed];
-            all.map(|took| (commits * COMMIT) as f64 / took.as_secs_f64())
+    let (runtime, commits) =
+        (tokio::runtime::Runtime::new().unwrap(), (0..pick(1, 10)).map(commit).collect::<Vec<_>>());
+    let (count, mut least) = (commits.len() * COMMIT, f64::MAX);
+    // The broker's compiler takes a part of a core for some hundred transactions.
+    for (format, warm_up) in [("binary", 15), ("json", 1)] {
+        let (filled, mut presorted) = (runtime.block_on(Filled::new(format, &commits)), Vec::new());
+        consume(&filled.topic, count, |record| presorted.push(record.detach()));
+        // A consumer returns long runs of one partition. A source mixes the partitions, also in memory.
+        let mut mixed: Vec<_> = presorted.iter().collect();
+        mixed.sort_by_key(|record| record.offset());
+        let mixed: Vec<_> = mixed.into_iter().cloned().collect();
+        let [written, produced, sorted] = rates(count, warm_up, || {
+            let ours = runtime.block_on(async { write(claim(&name("rates"), format).await.as_mut(), &commits).await });
+            [ours, produce(&mixed), produce(&presorted)]
         });
-        let [written, produced, presorted, read, consumed] = [0, 1, 2, 3, 4].map(|at| {
-            rounds[1..].sort_by(|one, other| one[at].total_cmp(&other[at]));
-            rounds[3][at]
+        let [read, consumed] = rates(count, 1, || {
+            let ours = runtime.block_on(filled.read(count));
+            [ours, consume(&filled.topic, count, |record| _ = std::hint::black_box(record.payload()))]
         });
         let beside = |ours: f64, bare: f64| {
             format!("{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)", ours / bare)
         };
-        let sorted = format!("{:.2} × one whose input is sorted by partition", written / presorted);
+        let sorted = format!("{:.2} × one whose input is sorted by partition", written / sorted);
         figure("10.3", "capture", format!("{}, {sorted}", beside(written, produced)));
         figure("10.3", "apply", beside(read, consumed));
         least = least.min(written / produced).min(read / consumed);
