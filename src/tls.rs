@@ -53,7 +53,7 @@ impl Verifier {
     pub fn with_system_roots(check: Check, key: &str, provider: &Arc<CryptoProvider>) -> Result<Self> {
         let system = rustls_platform_verifier::Verifier::new(Arc::clone(provider)).map_err(|error| {
             Error::config(format!(
-                "read the operating system's root certificates: install ca-certificates, or name a file in {key}"
+                "set up TLS: the system has no root certificates; install ca-certificates, or name a file in {key}"
             ))
             .because(error)
         })?;

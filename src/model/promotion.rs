@@ -44,8 +44,8 @@ impl Promotion {
         Scope { layout: LAYOUT.into(), extent: format!("{}\n{}", self.at, self.receipt), lanes: 1 }
     }
 
-    /// Reads the mark from its record. If the time in the record cannot be read, the mark has the time 0 and counts as
-    /// live.
+    /// Reads the mark from its record. A record with an unreadable time still marks the store as live; its time
+    /// becomes 0.
     pub fn of(record: &StreamRecord) -> Self {
         let (at, receipt) = record.scope.extent.split_once('\n').unwrap_or_default();
         Self { at: at.parse().unwrap_or_default(), receipt: receipt.to_owned() }

@@ -147,7 +147,7 @@ pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     };
     Error::rejected(format!(
         "write {name}: {index}; remove that index from the destination's table, and add it again when the first copy \
-         is complete: DynamoDB then keeps the item, and leaves it out of the index"
+         is complete; an index that is added later skips such items"
     ))
 }
 

@@ -108,7 +108,7 @@ fn create(folder: &Path) -> Result<Connection> {
 }
 
 fn fault(error: rusqlite::Error) -> Error {
-    Error::transient("keep the rows of the topic in a temporary file under `state_dir`").because(error)
+    Error::transient("index the topic: cannot use a temporary file under `state_dir`").because(error)
 }
 
 impl Rows {

@@ -33,8 +33,8 @@ use crate::error::Result;
 use crate::model::{Changes, Checkpoint, Commit, LaneRecord, Micros, Op, PartitionId, Position, shown};
 use crate::sink::Limits;
 
-/// LIMIT: how long a lane holds back positions without changes. Without this pause, each change in one lane would make
-/// all other lanes commit, too. With it, the source keeps its history up to a second longer.
+/// LIMIT: how long a lane that has no changes waits before it commits a new position. Otherwise each change in one lane
+/// would make all other lanes commit, too. The cost: the source keeps its history up to a second longer.
 const HOLD: Duration = Duration::from_secs(1);
 
 /// LIMIT: longest time between two commits of an idle lane. A claim counts as abandoned if its record has not changed

@@ -22,7 +22,7 @@ use crate::source::{Fut, Tail};
 /// LIMIT: if the next transaction is due within this time, the tail adds it to the current batch.
 const GRAIN: Duration = Duration::from_millis(5);
 
-/// A read on another thread. It returns the reader, and the next changes.
+/// A task that reads the next batch on another thread. It returns the reader together with the batch.
 type Reading = JoinHandle<(Box<SpanReader>, Result<Option<Batch>>)>;
 
 /// The tail of a [`super::Past`]. The beginning of this file says when it waits.

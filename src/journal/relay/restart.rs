@@ -1,5 +1,5 @@
-//! Restarts a failed capture. Opening a tail restarts it too, but a pipeline opens no tail during its first copy. That
-//! copy may take hours, and meanwhile the source could discard changes.
+//! Restarts a failed capture in the background. Otherwise the capture would stay down until the first copy ends, which
+//! may take hours. Meanwhile the source could discard changes.
 //!
 //! The task retries only after temporary errors, and continues where the journal ends. If the source no longer has the
 //! next changes, it gives up. The next stream that needs the journal then records a gap and starts a capture.

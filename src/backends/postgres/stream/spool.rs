@@ -97,7 +97,7 @@ impl Spool {
         let done = work.await;
         self.work = None;
         let (file, block) = done
-            .unwrap_or_else(|_| Err(io::Error::other(format!("the thread that {what}s has ended"))))
+            .unwrap_or_else(|_| Err(io::Error::other("its thread has ended")))
             .map_err(|error| failed(what, &self.dir, error))?;
         self.file = Some(file);
         Ok(Some(block))

@@ -170,9 +170,8 @@ impl Sender<'_> {
         self.run(binding, key, key.len(), &rows, Step::Data, &text).await
     }
 
-    /// Reads the values that the stream left out (unchanged TOAST values) from the destination. Usually skips rows that
-    /// keep their key, because `patch` updates only the columns whose values the stream has sent. [`Way::Replace`] and
-    /// later ways need whole rows.
+    /// Reads the values that the stream left out (unchanged TOAST values) from the destination. Only rows that are
+    /// inserted again need them: rows with a new key, and all rows in [`Way::Replace`] and [`Way::MakeRoom`].
     async fn fill(&mut self, sorted: &mut Sorted<'_>, way: Way) -> Result<(), Failure> {
         for position in 0..sorted.groups.len() {
             let group = &sorted.groups[position];
