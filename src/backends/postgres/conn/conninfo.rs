@@ -196,8 +196,7 @@ struct Parameters(BTreeMap<String, String>);
 impl Parameters {
     fn put(&mut self, key: String, value: String) -> Result<()> {
         match keys::rule(&key) {
-            Rule::Used => drop(self.0.insert(key, value)),
-            Rule::Setting => self.put_setting(&key, &value),
+            Rule::Used | Rule::Setting => drop(self.0.insert(key, value)),
             Rule::Ignored => {}
             Rule::Must(allowed) if allowed.contains(&value.as_str()) || value.is_empty() => {}
             Rule::Must(allowed) => {
@@ -218,13 +217,14 @@ impl Parameters {
         if self.0.contains_key(&key) { Ok(()) } else { self.put(key, value) }
     }
 
-    /// Adds a setting of the session, such as `search_path`, to `options`. pgx accepts such settings as keys; libpq has
-    /// only `options` for them.
-    fn put_setting(&mut self, key: &str, value: &str) {
-        let escaped = value.replace('\\', "\\\\").replace(' ', "\\ ");
-        let options = self.0.entry("options".into()).or_default();
-        let space = if options.is_empty() { "" } else { " " };
-        options.push_str(&format!("{space}-c {key}={escaped}"));
+    /// Returns `options`, followed by the settings of the session, such as `search_path`. pgx accepts such settings as
+    /// keys; libpq has only `options` for them.
+    fn options(&mut self) -> Option<String> {
+        let given = self.take("options");
+        let settings = self.0.iter().filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));
+        let settings =
+            settings.map(|(key, value)| format!("-c {key}={}", value.replace('\\', "\\\\").replace(' ', "\\ ")));
+        given.into_iter().chain(settings).reduce(|all, next| format!("{all} {next}"))
     }
 
     fn take(&mut self, key: &str) -> Option<String> {
@@ -288,7 +288,7 @@ impl Parameters {
             user,
             password: self.take("password").map(Secret::new),
             passfile,
-            options: self.take("options"),
+            options: self.options(),
             application_name: self.take("application_name").or_else(|| self.take("fallback_application_name")),
             // libpq waits at least two seconds, even if less is set.
             connect_timeout: self.seconds("connect_timeout")?.map(|t| t.max(Duration::from_secs(2))),
@@ -535,6 +535,16 @@ mod tests {
         assert_eq!(info.options.as_deref(), Some(r"-c search_path=tele\ port"));
         assert_eq!(info.tls.roots, Roots::File("/ca.pem".into()));
         assert_eq!(info.tls.cert, Some(("/c.pem".into(), true)));
+    }
+
+    #[test]
+    fn search_path_survives_options_and_a_service() {
+        let options = |text| parse_in(text, &[("USER", "me"), ("PGOPTIONS", "-c b=2")]).unwrap().options.unwrap();
+        assert_eq!(options("search_path=own options='-c a=1'"), "-c a=1 -c search_path=own");
+        assert_eq!(options("search_path=own"), "-c b=2 -c search_path=own");
+        let service = |_: &str| Ok(vec![("search_path".to_owned(), "other".to_owned())]);
+        let info = ConnInfo::parse("user=me service=s search_path=own", &|_| None, &service).unwrap();
+        assert_eq!(info.options.as_deref(), Some("-c search_path=own"));
     }
 
     #[test]
