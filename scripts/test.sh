@@ -10,8 +10,8 @@ if [ "${DYNAMODB_LOCAL:-}" = off ]; then
   skip+=(--skip dynamodb::simulator::local --skip in_dynamodb_local)
 fi
 
-# Tests often wait for servers, so one more than there are cores can run at a time.
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 1))}"
+# Most tests wait for servers or timeouts most of the time, so five more than there are cores can run at once.
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 5))}"
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
