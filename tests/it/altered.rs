@@ -190,8 +190,7 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
 fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     // The commit of a session with `synchronous_commit = on` waits until it is cancelled.
     let settings = ["synchronous_standby_names=absent", "synchronous_commit=local"];
-    let (source, sink, site) =
-        route_from(Box::leak(Box::new(Pg::start("altered-renamed", &settings))), "altered_renamed");
+    let (source, sink, site) = route_from(pg::own("altered-renamed", &settings), "altered_renamed");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     // This lock blocks all writes to the destination's table while the change arrives.

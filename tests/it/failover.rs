@@ -38,7 +38,7 @@ fn follow(name: &str, src: &str, dst: &str) -> (Site, Running) {
 #[test]
 fn streams_from_and_to_a_server_survive_its_failover() {
     let folder = tempfile::tempdir().unwrap();
-    let primary: &'static Pg = Box::leak(Box::new(Pg::start("failover", &[])));
+    let primary = pg::own("failover", &[]);
     let read = PgDb::create(primary, "read", &items(5));
     let written = PgDb::empty(primary, "written");
     let standby = primary.standby("standby");

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::pg::Pg;
+use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::figure;
 use crate::support::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
@@ -47,7 +47,7 @@ struct Setting {
 impl Setting {
     fn new() -> Self {
         let settings = ["max_wal_size=64MB", "min_wal_size=32MB", "autovacuum=off"];
-        let server: &'static Pg = Box::leak(Box::new(Pg::start("overflow", &settings)));
+        let server = pg::own("overflow", &settings);
         let source = PgDb::create(server, "overflow", &items(200));
         let site = Site::new("overflow", "");
         let sink = SqliteDb::at(site.folder().join("dst"));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::support::boto::{DynamoDb, simulated};
 use crate::support::etcd::{self, Proxy, Weather};
 use crate::support::etcddb::EtcdDb;
-use crate::support::pg::{self, Pg};
+use crate::support::pg;
 use crate::support::program::{Finished, Site};
 use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
 
@@ -271,7 +271,7 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
 /// Only the source knows which tables are copies.
 #[test]
 fn copies_of_tables_are_promoted_although_their_source_is_lost() {
-    let server: &'static Pg = Box::leak(Box::new(Pg::start("promote-raw", &[])));
+    let server = pg::own("promote-raw", &[]);
     let (source, sink) = (PgDb::empty(server, "promote_raw"), PgDb::empty(pg::secondary(), "promote_raw"));
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(

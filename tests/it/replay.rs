@@ -64,7 +64,7 @@ fn sqlite_changes_are_replayed_between_times_and_positions() {
 
 #[test]
 fn postgresql_changes_are_replayed_between_times_and_positions() {
-    let source = Db::Pg(PgDb::create(pg::primary(), "replay", &items(100)));
+    let source = Db::Pg(PgDb::create(pg::own("replay", &[]), "replay", &items(100)));
     from_place_to_place(&Past::made("replay-pg", source, 4, Db::write));
 }
 
@@ -153,7 +153,7 @@ fn large(n: u64) -> Vec<u8> {
 
 #[test]
 fn a_partial_update_needs_the_state_before_it() {
-    let source = PgDb::create(pg::primary(), "replay_toast", &items(30));
+    let source = PgDb::create(pg::own("replay_toast", &[]), "replay_toast", &items(30));
     source.run("alter table kv replica identity default");
     source.run("alter table kv alter column value set storage external");
     let key = |n: u64| format!("/apps/{PLANTED}large-{n}");

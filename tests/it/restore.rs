@@ -209,7 +209,7 @@ fn any_moment_of_sqlite_can_be_restored_without_its_source() {
 
 #[test]
 fn any_moment_of_postgresql_can_be_restored_into_either_backend() {
-    let source = Db::Pg(PgDb::create(pg::primary(), "restore", &items(200)));
+    let source = Db::Pg(PgDb::create(pg::own("restore", &[]), "restore", &items(200)));
     every_instant(&Past::made("restore-pg", source, 6, Db::write), true);
 }
 

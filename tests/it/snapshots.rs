@@ -261,7 +261,7 @@ fn an_interrupted_sqlite_snapshot_is_taken_again_and_is_exact() {
 
 #[test]
 fn an_interrupted_postgresql_snapshot_is_taken_again_and_is_exact() {
-    let source = PgDb::create(pg::primary(), "snapshots", &items(pick(12_000, 200_000)));
+    let source = PgDb::create(pg::own("snapshots", &[]), "snapshots", &items(pick(12_000, 200_000)));
     begun_anew("snapshots-pg", &Source::Pg(source));
 }
 

@@ -16,7 +16,7 @@ use super::sides::{Side, Writer};
 use crate::promote::{cluster_items, heartbeat, receipt};
 use crate::support::boto::simulated;
 use crate::support::etcd::{Etcd, Release, Setup, Weather};
-use crate::support::pg::Pg;
+use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{Item, items, now_us};
@@ -40,7 +40,7 @@ impl Store {
     fn new(backend: &str, hint: &str, folder: PathBuf, items: Option<&[Item]>) -> Self {
         let side = match backend {
             "sqlite" => Side::sqlite(&folder, items),
-            "postgresql" => Side::pg(Box::leak(Box::new(Pg::start(hint, &[]))), hint, items),
+            "postgresql" => Side::pg(pg::own(hint, &[]), hint, items),
             "etcd" => {
                 let server = Etcd::start(hint, Release::New, &Setup { durable: true, ..Setup::default() });
                 Side::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())

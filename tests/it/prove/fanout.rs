@@ -7,8 +7,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::sides::{Side, Writer};
-use crate::support::pg::{self, Pg};
-use crate::support::program::{Running, Site};
+use crate::support::pg;
+use crate::support::program::{Running, Site, has_passed};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{assert_same, items, now_us};
 
@@ -136,10 +136,7 @@ fn until_all_caught_up(site: &Site, count: usize) {
     let all = || site.done("status", &[])["pipelines"].as_array().unwrap().clone();
     let heads: Vec<u64> = all().iter().map(|status| status["heads"].as_u64().unwrap_or(0) + 2).collect();
     site.wait("all pipelines have caught up", PATIENCE, || {
-        let caught_up = all().into_iter().zip(&heads).filter(|(status, fresh)| {
-            status["consistent"] == true && status["lag_seconds"] == 0.0 && status["heads"].as_u64() >= Some(**fresh)
-        });
-        caught_up.count() == count
+        all().iter().zip(&heads).filter(|(status, fresh)| has_passed(status, **fresh)).count() == count
     });
 }
 
@@ -157,7 +154,7 @@ fn retained(source: &Side) -> (u64, u64) {
 #[test]
 fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     let folder = tempfile::tempdir().unwrap();
-    let away: &'static Pg = Box::leak(Box::new(Pg::start("fanout", &[])));
+    let away = pg::own("fanout", &[]);
     let source = Side::pg(pg::primary(), "fanout", Some(&items(2_000)));
     let sinks = [
         Side::sqlite(&folder.path().join("one"), None),

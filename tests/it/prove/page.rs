@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::pg::{self, Pg};
+use crate::support::pg;
 use crate::support::port;
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
@@ -82,7 +82,7 @@ fn worst(browser: &Browser, truth: impl Fn() -> f64) -> f64 {
 
 #[test]
 fn page_says_within_two_seconds_what_would_be_lost_at_full_size() {
-    let server: &'static Pg = Box::leak(Box::new(Pg::start("page", &[])));
+    let server = pg::own("page", &[]);
     let (source, sink) = (PgDb::empty(server, "page"), PgDb::empty(pg::secondary(), "page"));
     source.run("create table t (id bigint generated always as identity primary key, v text)");
     let address = port::address();

@@ -134,8 +134,7 @@ fn keys_can_change_in_rows_with_unlogged_large_values() {
 #[test]
 fn huge_transaction_is_copied_atomically_in_little_memory() {
     let rows: u64 = pick(200_000, 5_000_000);
-    let server = Pg::start("huge", &["wal_sender_timeout=10s", "logical_decoding_work_mem=64MB"]);
-    let server: &'static Pg = Box::leak(Box::new(server));
+    let server = pg::own("huge", &["wal_sender_timeout=10s", "logical_decoding_work_mem=64MB"]);
     let source = PgDb::empty(server, "huge");
     let sink = PgDb::empty(pg::secondary(), "huge");
     source.run("create table big (id bigint primary key, payload text not null, n int)");
@@ -361,7 +360,7 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
 
 #[test]
 fn a_process_that_waits_for_its_pin_can_be_stopped() {
-    let server: &'static Pg = Box::leak(Box::new(Pg::start("held-up", &[])));
+    let server = pg::own("held-up", &[]);
     let source = PgDb::empty(server, "held_up");
     let sink = PgDb::empty(pg::secondary(), "held_up");
     source.run("create table t (id int primary key)");

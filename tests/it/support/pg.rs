@@ -45,6 +45,11 @@ pub fn searched() -> &'static Pg {
     SERVER.get_or_init(|| Pg::start("searched", &[]))
 }
 
+/// Starts an instance for one test, for example because its slot has a name that other tests use too.
+pub fn own(name: &str, settings: &[&str]) -> &'static Pg {
+    Box::leak(Box::new(Pg::start(name, settings)))
+}
+
 /// The directory of the server's programs.
 pub fn bin_dir() -> PathBuf {
     if let Some(dir) = std::env::var_os("DRIFTLESS_TEST_PG_BIN") {

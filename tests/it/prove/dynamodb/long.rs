@@ -52,7 +52,8 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
                 _ => source.put(&key, count.to_string().as_bytes(), None),
             }
         }
-        source.service.advance(4 * 3600);
+        // A step takes ten seconds on a busy machine, so the copy may last only seven of them.
+        source.service.advance(8 * 3600);
         // A head that is requested after the step contains every shard that is open then.
         let fresh = site.fresh_head();
         let status =
