@@ -269,14 +269,20 @@ fn a_killed_restore_continues_only_to_the_same_moment() {
         assert!(number < 30, "each restore ended before it could be killed\n{}", past.site.log());
         let dst = past.empty(&format!("dst-{number}"));
         past.aim(&dst, "");
-        let program: Running = past.site.start("restore", &["--at", &first.at]);
+        let mut program: Running = past.site.start("restore", &["--at", &first.at]);
         let Db::Sqlite(db) = &dst else { unreachable!() };
         let sql = "select count(*) from sqlite_schema where name = 'driftless_lane'";
-        past.site.wait("the restore has written items", PATIENCE, || {
+        let has_written = || {
             db.file().exists()
                 && db.query(sql) == "1"
                 && db.query("select count(*) from kv where key like '/apps/%'") != "0"
-        });
+        };
+        // The restore removes its records when it ends, so this state passes quickly.
+        let begun = std::time::Instant::now();
+        while program.is_running() && !has_written() {
+            assert!(begun.elapsed() < PATIENCE, "the restore writes no items\n{}", past.site.log());
+            std::thread::sleep(Duration::from_millis(20));
+        }
         program.kill();
         dst.recover();
         if dst.residue() != "" {

@@ -105,8 +105,9 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     sent.abort();
-    heal(server).await;
+    // A request that is still in flight may be applied as soon as the fault ends.
     assert_eq!(number().await, 2);
+    heal(server).await;
     writer.commit(third).await.unwrap();
     assert_eq!(number().await, 3);
     let wanted = [

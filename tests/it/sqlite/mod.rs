@@ -552,7 +552,10 @@ pub struct Locked(std::process::Child);
 impl Locked {
     pub fn by_another_process(file: &Path, begin: &str) -> Self {
         use std::io::{BufRead, BufReader, Write};
-        let mut child = Command::new("sqlite3").arg(file).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // Without these options, `sqlite3` would continue without the lock if another writer has it.
+        let mut sqlite3 = Command::new("sqlite3");
+        sqlite3.args(["-bail", "-cmd", ".timeout 60000"]).arg(file);
+        let mut child = sqlite3.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.as_mut().unwrap();
         writeln!(stdin, "{begin};\nselect 'locked';").unwrap();
         let mut line = String::new();

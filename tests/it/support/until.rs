@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// Polls `is`, and returns whether it held within `patience`.
 ///
 /// Most conditions start a program, and checking them without a break would take a core from the other tests. So
-/// expensive checks become rarer as the wait grows.
+/// expensive checks become rarer as the wait grows. Do not use it for a state that passes quickly.
 pub fn within(patience: Duration, mut is: impl FnMut() -> bool) -> bool {
     let begun = Instant::now();
     loop {
@@ -16,7 +16,7 @@ pub fn within(patience: Duration, mut is: impl FnMut() -> bool) -> bool {
         if begun.elapsed() > patience {
             return false;
         }
-        let pause = (30 * checked.elapsed()).min(begun.elapsed() / 2);
+        let pause = (10 * checked.elapsed()).min(begun.elapsed() / 3);
         std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
 }
