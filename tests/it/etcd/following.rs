@@ -180,7 +180,7 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
         let held = sink.dump();
         let line = held.get(&hex(b"/alive")).unwrap_or_else(|| panic!("the key expired in the copy\n{}", site.log()));
         assert!(line.1.is_some_and(|at| at > now_us()), "the copied key must end in the future: {line:?}");
-        std::thread::sleep(Duration::from_secs(1));
+        std::thread::sleep(Duration::from_millis(200));
     }
     keeper.kill().unwrap();
     keeper.wait().unwrap();
@@ -401,7 +401,7 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
             assert!(at.is_some_and(|at| at > now_us()), "the key expired at the sink: {at:?}\n{}", case.site.log());
             told.extend(at);
         }
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(Duration::from_millis(100));
     }
     assert!(told.len() > 3, "the sink must get new expiries: {told:?}");
     case.settle();

@@ -60,8 +60,6 @@ fn pgbench_is_replicated_while_it_runs() {
             assert!(sums.windows(2).all(|pair| pair[0] == pair[1]), "a state that the source never had: {sums:?}");
             states.insert(sums[0].to_owned());
             looks += 1;
-            // Only the three seconds of pgbench matter, but a busy machine may need a minute to catch up.
-            std::thread::sleep(Duration::from_millis(pick(looks.min(50) * 10, 0)));
         }
         (looks, states.len())
     });
@@ -149,7 +147,7 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
         while !told.load(Ordering::Relaxed) {
             counts.insert(pg::secondary().psql(&name, "select count(*) from big"));
             looks += 1;
-            std::thread::sleep(Duration::from_millis(pick(100, 20)));
+            std::thread::sleep(Duration::from_millis(20));
         }
         (looks, counts)
     });

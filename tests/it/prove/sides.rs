@@ -522,7 +522,7 @@ fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool) -> Seen {
             continue;
         };
         // In a run of all tests, the observer must not occupy a processor.
-        std::thread::sleep(Duration::from_millis(pick(20, 0)));
+        std::thread::sleep(Duration::from_millis(pick(4, 0)));
         if !counted {
             continue;
         }

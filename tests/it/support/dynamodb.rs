@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
 use dynamodb_simulator::{Clock, Server};
@@ -129,7 +129,8 @@ pub fn local() -> Service {
     let log = std::fs::File::create(&log).unwrap();
     command.env("DDB_LOCAL_TELEMETRY", "0").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
     let service = Service { port, host: Host::Process(Mutex::new(outliving(&mut command))) };
-    super::until::until("DynamoDB Local listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    let is_listening = || TcpStream::connect(("127.0.0.1", port)).is_ok();
+    assert!(super::until::within(Duration::from_secs(60), is_listening), "DynamoDB Local does not listen");
     service
 }
 

@@ -334,7 +334,7 @@ impl Observer {
                         values.push(value);
                     }
                 }
-                std::thread::sleep(Duration::from_millis(if full() { 10 } else { 50 }));
+                std::thread::sleep(Duration::from_millis(if full() { 10 } else { 20 }));
             }
             (looks, seen)
         });
