@@ -32,7 +32,7 @@ use aws_sdk_dynamodb::types::{
     StreamSpecification, StreamViewType, TransactWriteItem,
 };
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
-use driftless::journal::{Disk, Folder, Given, Keys, Reader};
+use driftless::journal::{Disk, Fetched, Folder, Keys, Reader};
 use driftless::model::Batch;
 use serde_json::json;
 
@@ -302,9 +302,9 @@ impl Capture {
             assert!(begun.elapsed() < PATIENCE, "{}", self.site.log());
             let mut batch = Batch::unpooled();
             match reader.next(&mut batch, 1 << 20, Reader::settled(&*self.disk)).unwrap() {
-                Given::Run => seen += batch.len(),
-                Given::Page(_) | Given::Note(_) => {}
-                Given::End | Given::Torn(_) => {
+                Fetched::Run => seen += batch.len(),
+                Fetched::Page(_) | Fetched::Note(_) => {}
+                Fetched::End | Fetched::Torn(_) => {
                     meter.see(seen);
                     std::thread::sleep(Duration::from_millis(20));
                 }

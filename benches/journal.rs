@@ -25,15 +25,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use driftless::backends::memory;
-use driftless::backends::memory::bench::{Drain, DrainMode};
+use driftless::backends::memory::bench::{BenchSink, SinkMode};
 use driftless::convert::Converter;
 use driftless::engine::clock::RealClock;
 use driftless::engine::lane::host::ThreadHost;
 use driftless::engine::pipeline::{Pipeline, Settings};
 use driftless::engine::status::Shared;
 use driftless::error::Error;
-use driftless::journal::past::{Nothing, Past, Span, Speed};
-use driftless::journal::relay::{Ack, Relay, Wanted};
+use driftless::journal::past::{EmptyStore, Past, Span, Speed};
+use driftless::journal::relay::{Ack, Relay, RelaySettings};
 use driftless::journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
 use driftless::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table};
 use driftless::pool::Pool;
@@ -145,7 +145,7 @@ fn place(n: usize) -> Position {
 }
 
 impl Source for Supply {
-    driftless::without!(repin, kept, keep, concern, strained);
+    driftless::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(self.end())) })
@@ -318,7 +318,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
     let mut released = supply.released.subscribe();
     let relay = Relay::new(
         Arc::new(supply.clone()),
-        Wanted {
+        RelaySettings {
             name: "bench".into(),
             names: Vec::new(),
             ack: Ack::Journal,
@@ -465,7 +465,7 @@ fn replay(place: &Path, case: &str, supply: &Supply, runtime: &tokio::runtime::R
 
 async fn engine(span: Span, total: u64) -> Duration {
     let past = Past::new(span, Speed::Max);
-    let sink = Drain::new(DrainMode::Count, Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 });
+    let sink = BenchSink::new(SinkMode::Count, Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 });
     let (stop, stopped) = watch::channel(false);
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
@@ -482,10 +482,10 @@ async fn engine(span: Span, total: u64) -> Duration {
             takeover: false,
         },
         source: Arc::clone(&past) as Arc<dyn Source>,
-        source_store: Arc::new(Nothing),
+        source_store: Arc::new(EmptyStore),
         source_identity: None,
         sink: Arc::new(sink.clone()),
-        sink_store: Arc::new(Nothing),
+        sink_store: Arc::new(EmptyStore),
         converter,
         guard: None,
         replaced: None,

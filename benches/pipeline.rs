@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless::backends::memory;
-use driftless::backends::memory::bench::{Drain, DrainMode, Flood};
+use driftless::backends::memory::bench::{BenchSink, BenchSource, SinkMode};
 use driftless::convert::Converter;
 use driftless::engine::clock::RealClock;
 use driftless::engine::lane::host::ThreadHost;
@@ -25,9 +25,9 @@ fn main() {
     let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(5.0);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for (name, keys, mode) in [
-        ("1 M keys, counted at the sink", 1 << 20, DrainMode::Count),
-        ("10 k hot keys, counted at the sink", 10_000, DrainMode::Count),
-        ("1 M keys, kept in a hash map", 1 << 20, DrainMode::Keep),
+        ("1 M keys, counted at the sink", 1 << 20, SinkMode::Count),
+        ("10 k hot keys, counted at the sink", 10_000, SinkMode::Count),
+        ("1 M keys, kept in a hash map", 1 << 20, SinkMode::Keep),
     ] {
         for lanes in [1, 2] {
             let rates: Vec<f64> = (0..3).map(|_| runtime.block_on(engine(keys, mode, lanes, seconds / 3.0))).collect();
@@ -43,7 +43,7 @@ fn main() {
 }
 
 /// Runs a flood for about `seconds`. Returns million changes per second and core.
-async fn engine(keys: usize, mode: DrainMode, lanes: u16, seconds: f64) -> f64 {
+async fn engine(keys: usize, mode: SinkMode, lanes: u16, seconds: f64) -> f64 {
     let warm = flood(keys, mode, lanes, 2_000_000).await;
     let total = (warm.per_second * seconds) as u64;
     let run = flood(keys, mode, lanes, total.max(2_000_000)).await;
@@ -55,11 +55,11 @@ struct Rate {
     per_core: f64,
 }
 
-async fn flood(keys: usize, mode: DrainMode, lanes: u16, total: u64) -> Rate {
+async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let limits = Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 };
-    let source = Arc::new(Flood::new(keys, 256, total, 100));
+    let source = Arc::new(BenchSource::new(keys, 256, total, 100));
     let source_head = Arc::clone(&source);
-    let sink = Drain::new(mode, limits);
+    let sink = BenchSink::new(mode, limits);
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let status = Shared::new("bench");
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
@@ -80,7 +80,7 @@ async fn flood(keys: usize, mode: DrainMode, lanes: u16, total: u64) -> Rate {
         source_store: source as _,
         source_identity: None,
         sink: Arc::new(sink.clone()),
-        sink_store: Arc::new(Flood::new(1, 8, 0, 1)),
+        sink_store: Arc::new(BenchSource::new(1, 8, 0, 1)),
         converter,
         guard: None,
         replaced: None,

@@ -7,14 +7,15 @@ pub fn pause(first: Duration, longest: Duration, attempt: u32) -> Duration {
     first.saturating_mul(1 << attempt.min(20)).min(longest)
 }
 
-/// Returns a random time between half of `most` and `most`. So requests that failed together are not repeated together.
+/// Returns a random time between half of `most` and `most`. This spreads the retries of requests that failed at the
+/// same time.
 pub fn jitter(most: Duration) -> Duration {
     let nanos = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.subsec_nanos());
     // The lowest digits of a clock are random enough here.
     most.mul_f64(0.5 + f64::from(nanos % 1_000) / 2_000.0)
 }
 
-/// The pauses of one operation, each with [`jitter`].
+/// Exponential backoff with [`jitter`], for the retries of one operation.
 #[derive(Debug)]
 pub struct Backoff {
     first: Duration,
@@ -23,7 +24,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Begins with a pause of `first`. No pause is longer than `longest`.
+    /// Creates a backoff whose first pause is at most `first`. No pause is longer than `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
         Self { first, longest, attempt: 0 }
     }

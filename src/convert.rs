@@ -2,7 +2,7 @@
 //! converter and never names a backend.
 //!
 //! The *body* of a row is everything but its key, in the backend's own encoding. A *put* has the whole body. A *patch*
-//! is a partial update: it omits some unchanged parts of the body, called *holes*.
+//! is a partial update: it omits some unchanged parts of the body.
 
 pub mod columns;
 
@@ -33,7 +33,7 @@ pub enum Verdict {
 /// Why a sink cannot hold an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut {
-    /// The item's value is empty. Teleport could not read such an item in this sink.
+    /// The item's value is empty, and Teleport cannot read an empty value from this sink's backend.
     Empty,
     /// The item or its key is larger than the sink takes.
     TooLarge,
@@ -41,7 +41,7 @@ pub enum LeftOut {
     Malformed,
 }
 
-/// The size in bytes of the largest item that a sink accepts, as far as it is known. All clones share one number.
+/// A sink's size limit for one item, in bytes. The limit is unknown at first. All clones share one limit.
 #[derive(Clone, Debug)]
 pub struct Largest(Arc<AtomicUsize>);
 
@@ -118,7 +118,7 @@ pub trait Converter: Send + Sync {
 
     /// Returns the heartbeat in a row under the prefix of [`Converter::heartbeats`], or `None` if the row is not a
     /// heartbeat.
-    fn heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>>;
+    fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>>;
 }
 
 /// Reads and changes the Teleport items that one backend stores in its bodies.
@@ -139,7 +139,7 @@ pub trait Events: Send + Sync {
     /// Returns the table of events as Teleport creates it.
     fn table(&self) -> &Arc<Table>;
 
-    /// Fails unless `table` can be Teleport's table of events.
+    /// Fails if `table` does not look like Teleport's table of audit events.
     fn refuse_other(&self, table: &Table) -> Result<()>;
 
     /// Returns whether the event in `row` has the type `kind`. Cheaper than [`Events::decode`].

@@ -3,8 +3,9 @@
 //! Each backend translates the errors of its driver once, at its edge. `engine::retry` decides how to react; most
 //! other code passes errors on with `?`.
 //!
-//! A message starts with what was attempted. It names stream, lane, partition and position where they help. If a person
-//! must act, it ends with what to do. It never holds a key's value, a password or a connection string.
+//! A message has the form `cannot <attempt>: <what is wrong>; <what to do>`. An attempt is a bare verb with its object,
+//! such as `read clone.yaml`. It names stream, lane, partition and position where they help. A message never holds a
+//! key's value, a password or a connection string.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let chain = std::iter::successors(Some(error), |error| error.source());
     let mut texts: Vec<String> = chain.map(ToString::to_string).collect();
-    tracing::debug!(causes = texts.join(": "), "a server was not reached");
+    tracing::debug!(causes = texts.join(": "), "cannot reach a server");
     texts.pop().unwrap_or_default()
 }
 
@@ -67,7 +68,7 @@ impl Fault {
         matches!(self, Self::Transient | Self::Throttled(_))
     }
 
-    /// Returns whether a stream that has worked before may recover without a change of its configuration.
+    /// Returns whether the error may go away without a change of the configuration, if the stream has worked before.
     pub fn is_recoverable(self) -> bool {
         self.is_transient() || self == Self::Refused
     }
@@ -159,10 +160,16 @@ impl Error {
         self
     }
 
-    /// Puts the attempted operation `attempt` before the message.
+    /// Puts `cannot <attempt>: ` before the message.
     #[must_use]
-    pub fn during(mut self, attempt: impl fmt::Display) -> Self {
-        self.0.what = format!("{attempt}: {}", self.0.what);
+    pub fn during(self, attempt: impl fmt::Display) -> Self {
+        self.about(format_args!("cannot {attempt}"))
+    }
+
+    /// Puts `<subject>: ` before the message. The subject is the name of a pipeline, a table or a setting.
+    #[must_use]
+    pub fn about(mut self, subject: impl fmt::Display) -> Self {
+        self.0.what = format!("{subject}: {}", self.0.what);
         self
     }
 

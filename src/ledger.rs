@@ -1,7 +1,7 @@
 //! The rules that all sinks share: which process owns a stream, and which commit comes next. Pure.
 //!
-//! Each sink reads its own records and asks these rules. Then it changes the records, but only if they have not changed
-//! since it read them. Otherwise it reads and asks again.
+//! Each sink reads its own records and passes them to these functions. Then it updates the records with a
+//! compare-and-set. If another process has changed them meanwhile, the sink starts again.
 //!
 //! A stream is divided into *lanes*, and each has a record of its own. Each claim of a lane raises its *epoch*, so that
 //! an earlier owner cannot commit any more.
@@ -32,25 +32,25 @@ pub enum LaneState {
 /// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the stream does not have
 /// this lane.
 pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
-    let refused = |what: &str| format!("{claim}: {what}");
+    let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
         return Err(Error::bug(refused("the stream has fewer lanes")));
     }
-    let seen = claim.seen.unwrap_or(0);
+    let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
-        LaneState::Missing if seen != 0 => Err(Error::fenced(refused("its record was deleted in the meantime"))),
+        LaneState::Missing if seen_epoch != 0 => Err(Error::fenced(refused("its record was deleted in the meantime"))),
         LaneState::Missing | LaneState::New => Ok(()),
-        LaneState::Claimed { epoch, .. } if epoch != seen => {
+        LaneState::Claimed { epoch, .. } if epoch != seen_epoch => {
             Err(Error::fenced(refused("another process has claimed it")))
         }
-        LaneState::Claimed { number, .. } if claim.still.is_some_and(|still| still != number) => {
+        LaneState::Claimed { number, .. } if claim.seen_commit.is_some_and(|seen_commit| seen_commit != number) => {
             Err(Error::transient(refused("its owner has committed again")))
         }
         LaneState::Claimed { .. } => Ok(()),
     }
 }
 
-/// Fails if the claim's layout differs from `layout`, with which the stream began.
+/// Fails if the claim's layout differs from `layout`, the layout that the sink has recorded for the stream.
 ///
 /// # Errors
 /// Config, if the layouts differ.
@@ -59,8 +59,8 @@ pub fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::config(format!(
-        "claim stream {}: the stream began as `{layout}`, and is now configured as `{}`; change the configuration \
-         back, or give this pipeline another name or another destination",
+        "cannot claim stream {}: the stream began as `{layout}`, and is now configured as `{}`; change the \
+         configuration back, or give this pipeline another name or another destination",
         claim.stream, claim.scope.layout
     )))
 }
@@ -75,7 +75,7 @@ pub fn refuse_if_claimed(stream: &StreamId, seen: &StreamRecord, now: &StreamRec
     if epochs(seen) == epochs(now) {
         return Ok(());
     }
-    Err(Error::fenced(format!("forget stream {stream}: another process has claimed it")))
+    Err(Error::fenced(format!("cannot forget stream {stream}: another process has claimed it")))
 }
 
 /// What a claim changes, in a store that has a record for the stream and one for each lane.
@@ -88,9 +88,10 @@ pub struct Takeover {
     pub epoch: u64,
     /// The lane's record before the claim. `None` if the claim creates the record.
     pub lane: Option<LaneRecord>,
-    /// Whether the claim begins a new division.
+    /// Whether the claim gives all lanes new records, which begins a new division.
     pub divides: bool,
-    /// The highest epoch that a lane had in any earlier division; 0 in the first one.
+    /// The highest epoch that any lane had before the lanes last got new records; 0 if they never did. The epochs of
+    /// the new records start above it.
     pub floor: u64,
     /// Whether the destination held data that the stream did not write; see [`Claim::foreign`].
     pub foreign: bool,
@@ -138,22 +139,22 @@ pub enum CommitState {
 }
 
 impl CommitState {
-    /// Compares the commit `number` with `record`, the number of the last commit in the lane's record. `given` is the
+    /// Compares the commit `number` with `record`, the number of the last commit in the lane's record. `sent` is the
     /// highest commit number that the engine has passed to this writer since the claim.
     ///
     /// # Errors
-    /// Bug, if commits between `record` and `number` are missing, or if `record` is beyond `given`. No other process
+    /// Bug, if commits between `record` and `number` are missing, or if `record` is beyond `sent`. No other process
     /// can commit under this epoch, so such a record is wrong. A writer that trusted it could skip a commit that was
     /// never applied.
-    pub fn of(record: u64, number: u64, given: u64) -> Result<Self> {
+    pub fn of(record: u64, number: u64, sent: u64) -> Result<Self> {
         if record.checked_add(1) == Some(number) {
             return Ok(Self::Next);
         }
         if record < number {
             return Err(Error::bug(format!("the lane is at commit {record}, so commits before {number} are missing")));
         }
-        if record > given.max(number) {
-            return Err(Error::bug(format!("the lane is at commit {record}, but its owner sent only up to {given}")));
+        if record > sent.max(number) {
+            return Err(Error::bug(format!("the lane is at commit {record}, but its owner sent only up to {sent}")));
         }
         Ok(Self::Landed)
     }
@@ -165,10 +166,10 @@ mod tests {
     use crate::error::Fault;
     use crate::model::{Owner, Scope};
 
-    fn claim(lane: u16, lanes: u16, seen: Option<u64>, still: Option<u64>) -> Claim {
+    fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
         let (stream, owner) = (StreamId::new("s"), Owner("me".into()));
         let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes };
-        Claim { stream, lane, owner, scope, seen, still, foreign: false }
+        Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
     }
 
     #[test]
@@ -186,9 +187,9 @@ mod tests {
             (0, Some(3), Some(7), claimed(3, 8), Some(Fault::Transient)),
             (2, None, None, LaneState::Missing, Some(Fault::Bug)),
         ];
-        for (lane, seen, still, state, expected) in cases {
-            let refused = admit(&claim(lane, 2, seen, still), state).err().map(|error| error.fault());
-            assert_eq!(refused, expected, "{lane} {seen:?} {still:?} {state:?}");
+        for (lane, seen_epoch, seen_commit, state, expected) in cases {
+            let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state).err().map(|error| error.fault());
+            assert_eq!(refused, expected, "{lane} {seen_epoch:?} {seen_commit:?} {state:?}");
         }
     }
 
@@ -212,8 +213,8 @@ mod tests {
         ];
         for ((epochs, floor, replaced), (lane, lanes), expected) in cases {
             let known = record(epochs);
-            let seen = known.lanes.get(usize::from(lane)).map(|lane| lane.epoch).filter(|epoch| *epoch > 0);
-            let taken = Takeover::of(&claim(lane, lanes, seen, None), Some((&known, floor)), replaced).unwrap();
+            let seen_epoch = known.lanes.get(usize::from(lane)).map(|lane| lane.epoch).filter(|epoch| *epoch > 0);
+            let taken = Takeover::of(&claim(lane, lanes, seen_epoch, None), Some((&known, floor)), replaced).unwrap();
             let found = (taken.epoch, taken.lane.is_some(), taken.divides, taken.floor);
             assert_eq!(found, expected, "{epochs:?} {floor} {replaced}: lane {lane} of {lanes}");
         }
@@ -235,17 +236,17 @@ mod tests {
 
     #[test]
     fn commit_number_in_the_record_tells_whether_it_landed() {
-        for (record, number, given) in [(4, 5, 5), (4, 5, 8), (0, 1, 1)] {
-            assert_eq!(CommitState::of(record, number, given).unwrap(), CommitState::Next);
+        for (record, number, sent) in [(4, 5, 5), (4, 5, 8), (0, 1, 1)] {
+            assert_eq!(CommitState::of(record, number, sent).unwrap(), CommitState::Next);
         }
-        for (record, number, given) in [(5, 5, 5), (7, 5, 8), (8, 5, 8)] {
-            assert_eq!(CommitState::of(record, number, given).unwrap(), CommitState::Landed);
+        for (record, number, sent) in [(5, 5, 5), (7, 5, 8), (8, 5, 8)] {
+            assert_eq!(CommitState::of(record, number, sent).unwrap(), CommitState::Landed);
         }
-        for (record, number, given) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)] {
+        for (record, number, sent) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)] {
             assert_eq!(
-                CommitState::of(record, number, given).unwrap_err().fault(),
+                CommitState::of(record, number, sent).unwrap_err().fault(),
                 Fault::Bug,
-                "{record} {number} {given}"
+                "{record} {number} {sent}"
             );
         }
     }

@@ -11,8 +11,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The option `mi_option_purge_delay` of `mimalloc.h`. Its number has been the same since version 1.8.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits ten times as long before it returns free memory to
-/// the system. With its default of 1000, the resident memory of a stream swings by half. With less than 50, the
+/// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits ten times this value before it returns free memory
+/// to the system. With the default of 1000, the resident memory of a stream swings by half. With less than 50, the
 /// allocator returns memory that it soon needs again, and the system must clear that memory each time.
 const PURGE_DELAY_MS: c_long = 50;
 

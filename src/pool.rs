@@ -39,8 +39,8 @@ impl Pool {
         Self::new((half / (2 * batch_bytes)).clamp(4, 64), batch_bytes)
     }
 
-    /// Returns how many bytes a batch should hold before the source passes it on. A single larger change gets a batch
-    /// of its own.
+    /// Returns the size in bytes at which a source should stop filling a batch. A single larger change gets a batch of
+    /// its own.
     pub fn batch_bytes(&self) -> usize {
         self.0.batch_bytes
     }

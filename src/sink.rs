@@ -27,13 +27,13 @@ pub struct Limits {
 
 /// Controls a sink: claims lanes, creates tables and manages the records of streams.
 pub trait Sink: Send + Sync {
-    /// Returns the limits of one commit. A sink that must ask its server for them knows them only after the first claim
-    /// of a lane.
+    /// Returns the limits of one commit. Call it after the first claim of a lane, because some sinks learn their limits
+    /// from the server during that claim.
     fn limits(&self) -> Limits;
 
     /// Gives the sink a store in which it can look up the source's current rows, for example to decide which of two
-    /// conflicting rows is outdated. Called before lanes are claimed. Not called if the source is a past state that was
-    /// read from a journal, because it has no current rows.
+    /// conflicting rows is outdated. Called before lanes are claimed. Not called if the source is a past state from a
+    /// journal, because such a source has no current rows.
     fn attach_source(&self, source: &Arc<dyn Store>);
 
     /// Reads the sink's record of a stream, or `None` if there is none. Claims nothing and creates nothing.
@@ -44,7 +44,7 @@ pub trait Sink: Send + Sync {
     /// return, no commit of the previous owner is in flight.
     ///
     /// If `claim.scope` has another number of lanes than the record, all new lanes start from the checkpoint that all
-    /// old lanes had passed. If the sink's positions can outlive its data, and the data is gone, the sink adds
+    /// old lanes had passed. If the copied data is gone but the checkpoints remain, the sink adds
     /// [`crate::model::StreamMark::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
 
@@ -54,19 +54,19 @@ pub trait Sink: Send + Sync {
     ///
     /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
     /// owner's open transaction blocks every claim.
-    fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()>;
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()>;
 
-    /// Creates the tables that must exist before the first change, from the source's own description. Idempotent.
-    /// `load` says that the first copy follows. Then keys and indexes that are faster to build after the copy may wait
-    /// for [`Sink::settle`].
+    /// Creates the tables that must exist before the first change, as the source describes them. Idempotent. If `load`
+    /// is true, the first copy follows. The sink may then leave keys and indexes to [`Sink::settle`], if they are
+    /// faster to build after the copy.
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()>;
 
-    /// Returns the problems that would later make [`Sink::claim`], [`Sink::prepare`] or the server fail, if they show
-    /// before the copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
+    /// Looks for problems that would later make [`Sink::claim`], [`Sink::prepare`] or a write fail. Called before the
+    /// copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
     fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>>;
 
-    /// Returns the names of the tables that have lost data which the stream has written. That happens if an operator
-    /// has dropped a table, or has added a column without its values. Changes nothing.
+    /// Returns the names of the tables in which copied data is missing. That happens if an operator has dropped a
+    /// table, or has added a column without its values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
     /// [`crate::model::StreamMark::Replaced`] instead.

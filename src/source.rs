@@ -4,7 +4,6 @@
 //! *children* that continue it, like the shards of a DynamoDB stream. A *checkpoint* has a position in each partition.
 //! The *head* is the checkpoint after the newest change, and the *tail* is the stream of changes.
 
-use std::future::Future;
 use std::pin::Pin;
 
 use crate::error::Result;
@@ -25,8 +24,8 @@ pub trait Source: Send + Sync {
     /// Returns the source's newest checkpoint: the end of everything that was durable at the time of the call. Changes
     /// nothing at the source.
     ///
-    /// A partition without records is at `Start`, which every checkpoint covers. A closed partition stays in the head
-    /// until its end may be forgotten, and is never named again after that. A source that forgets closed partitions
+    /// A partition without records is at `Start`, which every checkpoint covers. The head lists a closed partition
+    /// until the engine may forget it, and never again after that. A source that drops closed partitions from its head
     /// must report a position in each child before it reports the parent's end.
     ///
     /// May block until the open [`Tail`] of this source advances; keep polling that tail.
@@ -38,11 +37,11 @@ pub trait Source: Send + Sync {
     fn pin(&self) -> Fut<'_, Checkpoint>;
 
     /// Pins the source again, for a stream that was pinned before. Works like [`Source::pin`], but leaves out new
-    /// tables that the source cannot stream until an operator acts. [`Source::concern`] reports these tables.
+    /// tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
     fn repin(&self) -> Fut<'_, Checkpoint>;
 
-    /// Returns the position from which the source already retains its history for this stream, or `None` if the source
-    /// does not know. A tail can start there, and every sink of the stream has reached this position.
+    /// Returns the checkpoint from which the source is retaining changes for this stream, or `None` if the source
+    /// cannot tell. A tail can start at this checkpoint, and every sink of the stream has reached it.
     fn kept(&self) -> Fut<'_, Option<Checkpoint>>;
 
     /// If the source has a journal, makes the journal store every change after the pin `from`. Called before a copy
@@ -50,21 +49,23 @@ pub trait Source: Send + Sync {
     /// may take longer than the source keeps its own history.
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()>;
 
-    /// Opens the stream of changes after `from`. First *proves* that it can start there. The source must still have the
-    /// history after `from`, and must not have been told to forget it. `from` must have the same lineage as the source,
-    /// and must not be beyond the head. If the proof fails, the error is [`crate::error::Fault::PositionLost`].
+    /// Opens the stream of changes after `from`. First *proves* that the stream can start there. The source must still
+    /// have the history after `from`, and must not have been told to forget it. `from` must have the same lineage as
+    /// the source, and must not be beyond the head. If the proof fails, the error is
+    /// [`crate::error::Fault::PositionLost`].
     ///
     /// `from` has a position for every partition that was pinned. The source ignores the engine's own partitions, whose
     /// names begin with `!`.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
 
-    /// Returns, in one sentence, a problem of the source's stream that a person must solve. The pipeline continues, but
-    /// is not ready until this is `None`. Called once a second, so it answers from memory.
-    fn concern(&self) -> Option<String>;
+    /// Returns a problem of the source that an operator must solve, in one sentence, or `None` if there is no problem.
+    /// While there is one, the pipeline continues but reports that it is not ready. Called once a second, so it must
+    /// not ask a server.
+    fn problem(&self) -> Option<String>;
 
     /// Returns whether the history that the source keeps for this stream has reached half of its size limit. Called
-    /// once a second, so it answers from memory.
-    fn strained(&self) -> bool;
+    /// once a second, so it must not ask a server.
+    fn is_near_limit(&self) -> bool;
 }
 
 /// The open stream of a source's changes. It has one owner and is not shared.

@@ -26,9 +26,9 @@ pub struct Stamp {
     /// The parts of the table's definition and publication that decide which row changes the stream delivers. Empty if
     /// the store does not know them.
     pub fingerprint: String,
-    /// Given an older and a newer fingerprint of one table, returns whether the stream has delivered every row change
-    /// in between.
-    pub goes_on: fn(&str, &str) -> bool,
+    /// A function that compares an older and a newer fingerprint of one table. It returns whether the stream has
+    /// delivered every row change between the two.
+    pub is_continuous: fn(&str, &str) -> bool,
 }
 
 /// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. `from` is the first key of the range, and `to`
@@ -50,7 +50,7 @@ impl Range {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }
 
-    /// Returns the lower bound of the subrange `part`. Returns `None` if its name is not from [`Range::part`].
+    /// Returns the lower bound of the subrange `part`, or `None` if [`Range::part`] did not make the name of `part`.
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }
@@ -72,9 +72,9 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 
 /// Reads the current rows of a source or a sink.
 pub trait Store: Send + Sync {
-    /// Checks, before the first copy of a stream, that everything the configuration asks for can be copied. If not, the
-    /// error is [`crate::error::Fault::Config`] and names every table that cannot be copied. After the first copy, the
-    /// store leaves out such tables instead.
+    /// Checks that every configured table can be copied. Called before the first copy of a stream. The error is
+    /// [`crate::error::Fault::Config`], and names every table that cannot be copied. After the first copy, such a table
+    /// is no longer an error: the store leaves it out.
     fn begin(&self) -> Fut<'_, ()>;
 
     /// Returns the tables of the store that are within the stream's scope. A key-value layout has one table, without a
@@ -100,8 +100,8 @@ pub trait Store: Send + Sync {
     /// A row that does not change during a scan is in exactly one of its pages. A row that is added after the first
     /// page may be missing. So before you scan a store that changes, start to follow it.
     ///
-    /// Each call must read the current rows, because `src/engine/flow/window.rs` depends on it. Only a frozen store may
-    /// continue its last query instead, which makes the first copy faster.
+    /// Each call must read the current rows; `src/engine/flow/window.rs` depends on that. Only a store from
+    /// [`Store::frozen`] may continue its last query instead, which makes the first copy faster.
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch>;
 
     /// Fills `batch` with one put for each of `keys` that exists in `table`, in any order.

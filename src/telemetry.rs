@@ -46,7 +46,7 @@ pub mod names {
     pub const REPAIRED: &str = "driftless_repaired_rows_total";
     /// Bytes of log that a PostgreSQL source keeps for the stream.
     pub const RETAINED: &str = "driftless_source_retained_bytes";
-    /// Bytes of log that a PostgreSQL source may still write before it gives up the stream's slot.
+    /// Bytes of log that a PostgreSQL source may still write before it invalidates the stream's replication slot.
     pub const RETAINED_SAFE: &str = "driftless_source_safe_bytes";
     /// 1 for the `wal_status` of the PostgreSQL slot, 0 for the others; label `status`.
     pub const WAL_STATUS: &str = "driftless_source_wal_status";
@@ -60,7 +60,7 @@ pub mod names {
     pub const LEFT_OUT: &str = "driftless_left_out_total";
     /// Watches of an etcd source that were lost.
     pub const WATCHES_LOST: &str = "driftless_watches_lost_total";
-    /// Leases of an etcd source that were not read again in time.
+    /// Leases of an etcd source whose remaining lifetime driftless is late in reading again.
     pub const LEASES_OVERDUE: &str = "driftless_leases_overdue";
     /// Shards of a DynamoDB source that are being read.
     pub const SHARDS_READ: &str = "driftless_shards_read";
@@ -68,7 +68,7 @@ pub mod names {
     pub const STREAM_REFUSED: &str = "driftless_stream_refused_total";
     /// Full listings of a pipeline's objects that have succeeded.
     pub const LISTINGS: &str = "driftless_listings_total";
-    /// Objects that had later versions at the source, in the last full listing.
+    /// Objects, such as session recordings, that were overwritten at the source. Counted by the last full listing.
     pub const REWRITTEN: &str = "driftless_rewritten_objects";
     /// 1 if `/readyz` answers 200 for the pipeline.
     pub const READY: &str = "driftless_ready";
@@ -119,7 +119,7 @@ pub fn start_metrics() -> Result<PrometheusHandle> {
     }
     let handle = PrometheusBuilder::new()
         .install_recorder()
-        .map_err(|error| Error::bug("start metrics: another recorder is installed").because(error))?;
+        .map_err(|error| Error::bug("cannot start metrics: another recorder is installed").because(error))?;
     describe();
     Ok(started.insert(handle).clone())
 }
@@ -143,8 +143,8 @@ pub fn left_out(stream: &str, why: &'static str, count: u64) {
     counter!(names::LEFT_OUT, "stream" => stream.to_owned(), "why" => why).increment(count);
 }
 
-/// Counts values of an etcd source that are left out because Teleport could not read them either. If `first` is true,
-/// also logs a warning.
+/// Counts values of an etcd source that are left out because they are empty or not base64. If `first` is true, also
+/// logs a warning.
 pub fn unreadable(stream: &str, count: u64, first: bool) {
     left_out(stream, "unreadable", count);
     if first {
@@ -185,10 +185,10 @@ pub fn unknown_family(stream: &str, family: &str) {
 
 /// Warns that a filter left out an item because a field of it could not be masked. Called once.
 pub fn not_json(stream: &str) {
-    tracing::warn!(stream, "the filter cannot change a field of a value that is not JSON; such items are left out");
+    tracing::warn!(stream, "cannot change a field in a value that is not JSON; the filter leaves such items out");
 }
 
-/// Keeps the recorded metrics small while no program reads them. Never returns.
+/// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
 pub async fn upkeep(handle: PrometheusHandle) {
     loop {
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
@@ -237,7 +237,7 @@ fn describe() {
     describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
     describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
     describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
-    describe_counter!(names::LISTINGS, Unit::Count, "Full listings of objects that have succeeded");
-    describe_gauge!(names::REWRITTEN, Unit::Count, "Objects with later versions at the source, which may be forged");
+    describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
+    describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
 }

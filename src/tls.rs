@@ -30,7 +30,7 @@ pub enum Check {
     ChainAndName,
 }
 
-/// Verifies a server's certificate. The module's documentation says how.
+/// Verifies a server's certificate against trusted roots, as strictly as its [`Check`] says.
 #[derive(Debug)]
 pub struct Verifier {
     check: Check,
@@ -53,7 +53,8 @@ impl Verifier {
     pub fn with_system_roots(check: Check, key: &str, provider: &Arc<CryptoProvider>) -> Result<Self> {
         let system = rustls_platform_verifier::Verifier::new(Arc::clone(provider)).map_err(|error| {
             Error::config(format!(
-                "set up TLS: the system has no root certificates; install ca-certificates, or name a file in {key}"
+                "cannot set up TLS: the system has no root certificates; install ca-certificates, or name a file in \
+                 {key}"
             ))
             .because(error)
         })?;
@@ -79,13 +80,13 @@ impl Verifier {
             drop(store.add(root.clone()));
         }
         if store.is_empty() {
-            return Err(Error::config(format!("read {file}: it holds no usable certificate")));
+            return Err(Error::config(format!("cannot read {file}: it holds no usable certificate")));
         }
         let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(provider))
             .with_crls(revoked)
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|error| Error::config(format!("set up TLS with {file}")).because(error))?;
+            .map_err(|error| Error::config(format!("cannot set up TLS with {file}")).because(error))?;
         Ok(Self::new(check, Some(inner), roots, provider))
     }
 
@@ -105,9 +106,9 @@ impl Verifier {
 /// Config, if the file has no certificate, or if one cannot be read.
 pub fn certificates(file: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     let all: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    let all = all.map_err(|error| Error::config(format!("read {file}")).because(error))?;
+    let all = all.map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
     if all.is_empty() {
-        return Err(Error::config(format!("read {file}: it holds no certificate in PEM")));
+        return Err(Error::config(format!("cannot read {file}: it holds no certificate in PEM")));
     }
     Ok(all)
 }

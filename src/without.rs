@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! impl Source for FileSource {
-//!     without!(kept, keep, strained);
+//!     without!(kept, keep, is_near_limit);
 //! }
 //! ```
 
@@ -29,13 +29,13 @@ macro_rules! without {
             Box::pin(async { Ok(()) })
         }
     };
-    (@ concern) => {
-        fn concern(&self) -> Option<String> {
+    (@ problem) => {
+        fn problem(&self) -> Option<String> {
             None
         }
     };
-    (@ strained) => {
-        fn strained(&self) -> bool {
+    (@ is_near_limit) => {
+        fn is_near_limit(&self) -> bool {
             false
         }
     };
@@ -62,8 +62,8 @@ macro_rules! without {
     (@ attach_source) => {
         fn attach_source(&self, _source: &std::sync::Arc<dyn $crate::store::Store>) {}
     };
-    (@ beat) => {
-        fn beat<'a>(
+    (@ heartbeat) => {
+        fn heartbeat<'a>(
             &'a self,
             _stream: &'a $crate::model::StreamId,
             _lane: u16,
@@ -110,7 +110,7 @@ macro_rules! without {
             stream: &'a $crate::model::StreamId,
             _seen: &'a $crate::model::StreamRecord,
         ) -> $crate::source::Fut<'a, ()> {
-            let what = format!("forget stream {stream}: this destination does not support it");
+            let what = format!("cannot forget stream {stream}: this destination does not support it");
             Box::pin(async { Err($crate::error::Error::config(what)) })
         }
     };
@@ -139,8 +139,8 @@ macro_rules! without {
             None
         }
     };
-    (@ heartbeat) => {
-        fn heartbeat(
+    (@ parse_heartbeat) => {
+        fn parse_heartbeat(
             &self,
             _row: $crate::model::Row<'_>,
             _from_sink: bool,

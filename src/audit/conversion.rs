@@ -11,7 +11,8 @@ use crate::convert::{Converter, Events, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Draft, Edit, Micros, Op, Row};
 
-/// The one-byte bodies that say why a row is not written to the destination.
+/// If the destination does not get an event, the body of its converted row is one of these bytes, which gives the
+/// reason.
 const EXPIRED: u8 = b'x';
 const TOO_LARGE: u8 = b'l';
 const MALFORMED: u8 = b'm';
@@ -26,7 +27,7 @@ pub struct Conversion {
     pub retention: Option<Duration>,
 }
 
-/// Returns the destination's key and the source's key in a pair.
+/// Splits the key of a converted row into the destination's key and the source's key.
 pub fn split(pair: &[u8]) -> (&[u8], &[u8]) {
     let keys =
         pair.split_first_chunk().and_then(|(len, rest)| rest.split_at_checked(u32::from_be_bytes(*len) as usize));
@@ -44,8 +45,8 @@ fn skipped(row: Row<'_>) -> Option<u8> {
 }
 
 impl Conversion {
-    /// Converts a change of the source. Leaves out all but new events: each side has its own retention, and Teleport
-    /// never changes an event.
+    /// Converts a change of the source. Only puts of events are kept. Deletes are left out, because each side has its
+    /// own retention. Teleport never changes an event.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.
@@ -74,9 +75,9 @@ impl Conversion {
     }
 }
 
-/// The engine sees rows that [`Conversion::edit`] has converted already.
+/// These methods get rows that [`Conversion::edit`] has already converted.
 impl Converter for Conversion {
-    crate::without!(identity_key, identity, heartbeats, heartbeat);
+    crate::without!(identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(match (self.left_out(row)?, skipped(row)) {
@@ -87,7 +88,7 @@ impl Converter for Conversion {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("complete a partial row: only whole audit events are converted"))
+        Err(Error::bug("cannot complete a partial row: only whole audit events are converted"))
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {

@@ -12,8 +12,9 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// The table name that all ranges of the destination report. No source has a table of this name, so the engine never
-/// removes extra rows from it. The engine still sees whether the destination holds data.
+/// The wrapped store reports all ranges of the destination under this made-up table name. No source has a table of this
+/// name, so the engine never removes rows that only the destination has. The engine still sees whether the destination
+/// holds data.
 const OWN_TABLE: &str = "its audit log";
 
 /// Returns a sink that takes converted rows, and writes them into `table`.
@@ -21,8 +22,8 @@ pub fn sink(inner: Arc<dyn Sink>, table: &Arc<Table>) -> Arc<dyn Sink> {
     Arc::new(EventSink { inner, table: Arc::clone(table) })
 }
 
-/// Wraps the destination's store, so that the engine removes no extra rows. If rows are converted, `table` is the
-/// destination's table.
+/// Wraps the destination's store, so that the engine never removes events that only the destination has. If rows are
+/// converted, `table` is the destination's table.
 pub fn store(inner: Arc<dyn Store>, table: Option<&Arc<Table>>) -> Arc<dyn Store> {
     Arc::new(EventStore { inner, table: table.cloned() })
 }
@@ -33,8 +34,8 @@ struct EventSink {
 }
 
 impl EventSink {
-    /// Returns the destination's table in place of the source's `tables`. Returns no table if `tables` is empty, as it
-    /// is while the source does not answer.
+    /// Returns the destination's one table, which replaces the source's `tables`. Returns no table if `tables` is
+    /// empty, which happens while the source does not answer.
     fn own(&self, tables: &[Arc<Table>]) -> &[Arc<Table>] {
         if tables.is_empty() { &[] } else { std::slice::from_ref(&self.table) }
     }
@@ -59,8 +60,8 @@ impl Sink for EventSink {
         })
     }
 
-    fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        self.inner.beat(stream, lane, epoch)
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        self.inner.heartbeat(stream, lane, epoch)
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
@@ -90,8 +91,8 @@ struct EventWriter {
 }
 
 impl EventWriter {
-    /// Returns the puts of `changes`, under the destination's keys. The same changes always give the same result, so a
-    /// repeated commit stays unchanged (invariant 2).
+    /// Keeps only the puts in `changes`, and gives each its key in the destination. The result is deterministic, so a
+    /// retried commit has the same content (invariant 2).
     fn puts(&self, changes: &Changes) -> Changes {
         let (mut batch, mut seen) = (Batch::unpooled(), HashSet::new());
         let table = batch.table(&self.table);

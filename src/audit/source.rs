@@ -16,14 +16,14 @@ use crate::store::{Range, Stamp, Store};
 pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Wraps the source and the store of an audit pipeline, to announce uploads and convert events.
-pub struct Edge {
+pub struct SourceWrapper {
     events: Arc<dyn Events>,
     /// `None` if both sides have the same backend.
     conversion: Option<Arc<Conversion>>,
     listeners: Mutex<Vec<Announce>>,
 }
 
-impl Edge {
+impl SourceWrapper {
     /// Creates the wrapper. `events` decodes the source's rows.
     pub fn new(events: Arc<dyn Events>, conversion: Option<Arc<Conversion>>) -> Arc<Self> {
         Arc::new(Self { events, conversion, listeners: Mutex::default() })
@@ -34,14 +34,14 @@ impl Edge {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(announce);
     }
 
-    /// Wraps `inner`, so that its tail announces uploads and returns converted rows.
+    /// Wraps the source `inner`, so that its tail announces uploaded session recordings and returns converted rows.
     pub fn source(self: &Arc<Self>, inner: Arc<dyn Source>) -> Arc<dyn Source> {
-        Arc::new(EventSource { inner, edge: Arc::clone(self) })
+        Arc::new(EventSource { inner, wrapper: Arc::clone(self) })
     }
 
     /// Wraps the source's store, so that it returns converted rows.
     pub fn store(self: &Arc<Self>, inner: Arc<dyn Store>) -> Arc<dyn Store> {
-        Arc::new(EventStore { inner, edge: Arc::clone(self) })
+        Arc::new(EventStore { inner, wrapper: Arc::clone(self) })
     }
 
     fn is_events(&self, table: &Table) -> bool {
@@ -54,9 +54,8 @@ impl Edge {
             return;
         }
         let puts = batch.rows().filter(|row| row.op == Op::Put && self.is_events(row.table));
-        for event in
-            puts.filter(|row| self.events.has_kind(*row, Event::UPLOAD)).filter_map(|row| self.events.decode(row))
-        {
+        let uploads = puts.filter(|row| self.events.has_kind(*row, Event::UPLOAD));
+        for event in uploads.filter_map(|row| self.events.decode(row)) {
             if let Some(sid) = Event::sid(&event.fields) {
                 listeners.iter().for_each(|announce| announce(sid));
             }
@@ -74,7 +73,7 @@ impl Edge {
 
 struct EventSource {
     inner: Arc<dyn Source>,
-    edge: Arc<Edge>,
+    wrapper: Arc<SourceWrapper>,
 }
 
 impl Source for EventSource {
@@ -98,25 +97,25 @@ impl Source for EventSource {
         self.inner.keep(from)
     }
 
-    fn strained(&self) -> bool {
-        self.inner.strained()
+    fn is_near_limit(&self) -> bool {
+        self.inner.is_near_limit()
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
             let inner = self.inner.tail(from, pool).await?;
-            Ok(Box::new(EventTail { inner, edge: Arc::clone(&self.edge) }) as Box<dyn Tail>)
+            Ok(Box::new(EventTail { inner, wrapper: Arc::clone(&self.wrapper) }) as Box<dyn Tail>)
         })
     }
 
-    fn concern(&self) -> Option<String> {
-        self.inner.concern()
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
     }
 }
 
 struct EventTail {
     inner: Box<dyn Tail>,
-    edge: Arc<Edge>,
+    wrapper: Arc<SourceWrapper>,
 }
 
 impl Tail for EventTail {
@@ -124,8 +123,8 @@ impl Tail for EventTail {
         Box::pin(async {
             let batch = self.inner.next().await?;
             // Do not await after this point: a batch that was received would be lost if this future were dropped.
-            self.edge.announce(&batch);
-            self.edge.convert(batch)
+            self.wrapper.announce(&batch);
+            self.wrapper.convert(batch)
         })
     }
 
@@ -136,7 +135,7 @@ impl Tail for EventTail {
 
 struct EventStore {
     inner: Arc<dyn Store>,
-    edge: Arc<Edge>,
+    wrapper: Arc<SourceWrapper>,
 }
 
 impl Store for EventStore {
@@ -147,8 +146,8 @@ impl Store for EventStore {
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async {
             let tables = self.inner.tables().await?;
-            let mut events = tables.iter().filter(|table| self.edge.is_events(table));
-            events.try_for_each(|table| self.edge.events.refuse_other(table))?;
+            let mut events = tables.iter().filter(|table| self.wrapper.is_events(table));
+            events.try_for_each(|table| self.wrapper.events.refuse_other(table))?;
             Ok(tables)
         })
     }
@@ -161,7 +160,7 @@ impl Store for EventStore {
         Box::pin(async move {
             let mut ranges = self.inner.ranges(count).await?;
             // Only events can be converted, so skip the source's other tables.
-            ranges.retain(|range| self.edge.conversion.is_none() || self.edge.is_events(&range.table));
+            ranges.retain(|range| self.wrapper.conversion.is_none() || self.wrapper.is_events(&range.table));
             Ok(ranges)
         })
     }
@@ -171,16 +170,16 @@ impl Store for EventStore {
     }
 
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
-        Box::pin(async move { self.edge.convert(self.inner.scan(range, after, batch, fill_bytes).await?) })
+        Box::pin(async move { self.wrapper.convert(self.inner.scan(range, after, batch, fill_bytes).await?) })
     }
 
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
-        if self.edge.conversion.is_none() {
+        if self.wrapper.conversion.is_none() {
             return self.inner.get(table, keys, batch);
         }
         Box::pin(async move {
             let keys: Vec<&[u8]> = keys.iter().map(|pair| split(pair).1).collect();
-            self.edge.convert(self.inner.get(table, &keys, batch).await?)
+            self.wrapper.convert(self.inner.get(table, &keys, batch).await?)
         })
     }
 
@@ -190,8 +189,8 @@ impl Store for EventStore {
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
         Box::pin(async {
-            let (frozen, edge) = (self.inner.frozen().await?, Arc::clone(&self.edge));
-            Ok(frozen.map(|inner| Box::new(Self { inner: Arc::from(inner), edge }) as Box<dyn Store>))
+            let (frozen, wrapper) = (self.inner.frozen().await?, Arc::clone(&self.wrapper));
+            Ok(frozen.map(|inner| Box::new(Self { inner: Arc::from(inner), wrapper }) as Box<dyn Store>))
         })
     }
 }

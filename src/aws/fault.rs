@@ -1,4 +1,4 @@
-//! Translates errors about AWS credentials, and shows the parts of an answer that hold no data.
+//! Translates errors about AWS credentials, and describes error responses without revealing user data.
 
 use std::any::{Any, type_name};
 use std::error::Error as StdError;
@@ -22,12 +22,11 @@ pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'
 }
 
 /// Returns the first error of type `E` among `error` and its causes.
-pub fn behind<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a E> {
+pub fn find_cause<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a E> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
-/// Part of the client's message if a profile needs a feature that is not built in. The client has no error type for
-/// that.
+/// Text in the AWS client's message when a profile needs a feature that is not built in. No error type marks this case.
 const MISSING_FEATURE: &str = "cargo feature(s) enabled";
 
 /// Whether the profile needs an interactive sign-in: IAM Identity Center or `aws login`.
@@ -37,28 +36,28 @@ fn needs_sign_in(error: &CredentialsError) -> bool {
 
 /// Whether STS was asked for a role, and was unavailable or throttled the request.
 fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> bool {
-    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return false };
-    said.raw().status().is_server_error() || said.err().code().is_some_and(|code| THROTTLED.contains(&code))
+    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return false };
+    cause.raw().status().is_server_error() || cause.err().code().is_some_and(|code| THROTTLED.contains(&code))
 }
 
 /// Translates a failure to load credentials at startup. The error is transient only if the credentials provider is
 /// unavailable. Otherwise `advice` tells the operator what to check.
 pub fn of_credentials(attempt: &str, advice: &str, error: &CredentialsError) -> Error {
-    let silent = behind::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
+    let silent = find_cause::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
     let busy = is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
     if silent || busy || matches!(error, CredentialsError::ProviderTimedOut(_)) {
-        let told = Error::transient(format!("{attempt}: the credentials provider does not answer"));
-        return because(told, behind::<ConnectorError>(error).map(|said| root_cause(said)));
+        let unavailable = Error::transient(format!("cannot {attempt}: the credentials provider does not answer"));
+        return because(unavailable, find_cause::<ConnectorError>(error).map(|cause| root_cause(cause)));
     }
     if needs_sign_in(error) {
         return Error::config(format!(
-            "{attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless cannot do; set \
-             `profile` to a new profile with `credential_process = aws configure export-credentials --profile NAME`, \
-             where NAME is the old profile"
+            "cannot {attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless does not \
+             support; set `profile` to a new profile with `credential_process = aws configure export-credentials \
+             --profile NAME`, where NAME is the old profile"
         ));
     }
-    let said = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
-    because(Error::refused(format!("{attempt}: {advice}")), said)
+    let cause = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
+    because(Error::refused(format!("cannot {attempt}: {advice}")), cause)
 }
 
 /// Adds `cause` to `error`, if the cause is known.
@@ -71,12 +70,12 @@ pub fn because(error: Error, cause: Option<String>) -> Error {
 
 /// Returns the answer of STS if it refused to assume a role; `None` for any other error.
 fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
-    let Some(SdkError::ServiceError(said)) = behind::<SdkError<E>>(error) else { return None };
-    Some(answered(said.err(), said.raw()))
+    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return None };
+    Some(describe_response(cause.err(), cause.raw()))
 }
 
 /// Describes an error response without revealing data: the call and the error code, or who lacks which permission.
-pub fn answered<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
+pub fn describe_response<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
     let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let code = error.code().filter(is_word);
     if let Some(message) = error.message().filter(|_| code.is_some_and(|code| DENIED.contains(&code))) {

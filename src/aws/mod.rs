@@ -31,18 +31,18 @@ use crate::model::is_loopback;
 /// LIMIT: how long a provider may take to give credentials.
 const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the configuration says about the AWS account of one side.
+/// The configured region and credentials of a source or a destination.
 #[derive(Clone, Default)]
 pub struct Account {
     /// The resource's name in messages, such as `table cluster`.
     pub resource: String,
-    /// The region. `None`: that of the environment, the profile or the machine.
+    /// The AWS region. If `None`, it comes from the environment, the profile or the machine.
     pub region: Option<String>,
     /// A profile of the shared configuration files. If it is set, only this profile gives credentials.
     pub profile: Option<String>,
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
-    /// An access key and its secret. `None`: those that the AWS library finds in its usual places.
+    /// An access key and its secret. If `None`, the AWS library looks for credentials in its usual places.
     pub keys: Option<(String, String)>,
     /// Whether requests to another machine may be unencrypted.
     pub insecure: bool,
@@ -68,7 +68,7 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
     match found.region() {
         None => {
             return Err(Error::config(format!(
-                "reach {}: no region is known; set `region`, or AWS_REGION in the environment",
+                "cannot reach {}: no region is known; set `region`, or AWS_REGION in the environment",
                 account.resource
             )));
         }
@@ -92,8 +92,8 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
 }
 
 /// Loads credentials from the environment, the shared files and the machine each time the client needs them. The
-/// client's own providers read a file only once. So they would use old session credentials until those expire, even if
-/// the file has new ones in time.
+/// client's own providers read a file only once. So they would keep using expired session credentials, even after the
+/// file was updated.
 #[derive(Debug)]
 struct ReloadingProvider {
     profile: Option<String>,
@@ -106,16 +106,16 @@ impl ProvideCredentials for ReloadingProvider {
         Self: 'a,
     {
         future::ProvideCredentials::new(async {
-            let place = ProviderConfig::without_region().with_region(self.region.clone());
+            let config = ProviderConfig::without_region().with_region(self.region.clone());
             match &self.profile {
                 // Do not use the default chain here: it prefers the environment's credentials to those of the profile.
                 Some(profile) => {
-                    let profile = ProfileFileCredentialsProvider::builder().profile_name(profile).configure(&place);
+                    let profile = ProfileFileCredentialsProvider::builder().profile_name(profile).configure(&config);
                     profile.build().provide_credentials().await
                 }
                 None => {
                     // Without this region the chain would look for one, and ask the machine's metadata each time.
-                    let chain = DefaultCredentialsChain::builder().configure(place).region(self.region.clone());
+                    let chain = DefaultCredentialsChain::builder().configure(config).region(self.region.clone());
                     chain.build().await.provide_credentials().await
                 }
             }
@@ -133,7 +133,7 @@ async fn region(account: &Account) -> Result<Option<Region>> {
     match (&own, &from_env) {
         // Do not guess: a copy in the wrong region goes unnoticed until it is needed.
         (Some(own), Some(from_env)) if own != from_env => Err(Error::config(format!(
-            "reach {}: profile {profile} names region {own}, but the environment names {from_env}; set `region`",
+            "cannot reach {}: profile {profile} names region {own}, but the environment names {from_env}; set `region`",
             account.resource
         ))),
         _ => Ok(own),
@@ -145,27 +145,25 @@ async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
     let attempt = format!("find credentials for {}", account.resource);
     let why = match (&account.role_arn, &account.profile) {
         (Some(role), _) => {
-            format!("role {role} cannot be assumed; check `role_arn`, its trust policy, and your own credentials")
+            format!("assuming role {role} failed; check `role_arn`, its trust policy, and your own credentials")
         }
         (None, Some(profile)) => {
             format!("profile {profile} has no credentials; check `profile`, ~/.aws/config and ~/.aws/credentials")
         }
-        (None, None) => {
-            "found none; set `profile`, or set AWS_* in the environment, or give the machine a role".to_owned()
-        }
+        (None, None) => "found none; set `profile`, or AWS_* in the environment, or give the machine a role".to_owned(),
     };
-    let provider = found.credentials_provider().ok_or_else(|| Error::config(format!("{attempt}: {why}")))?;
+    let provider = found.credentials_provider().ok_or_else(|| Error::config(format!("cannot {attempt}: {why}")))?;
     match timeout(CREDENTIALS_TIMEOUT, provider.provide_credentials()).await {
-        Ok(given) => given.map(drop).map_err(|error| of_credentials(&attempt, &why, &error)),
+        Ok(loaded) => loaded.map(drop).map_err(|error| of_credentials(&attempt, &why, &error)),
         // A `credential_process` may wait for a person's input.
         Err(_) => {
-            Err(Error::transient(format!("{attempt}: no answer within {} seconds", CREDENTIALS_TIMEOUT.as_secs())))
+            Err(Error::transient(format!("no answer within {} seconds", CREDENTIALS_TIMEOUT.as_secs())).during(attempt))
         }
     }
 }
 
 /// Returns the address for requests to `service`; `None` for the region's own address. `named` is the configured
-/// address, which is already validated. If it is `None`, the environment or the profile may set an address.
+/// address, which is already validated. Without it, the environment or the profile may set an address.
 ///
 /// # Errors
 /// Config, if that address would send secrets unencrypted to another machine.
@@ -174,13 +172,14 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
         return Ok(Some(named.clone()));
     }
     let key = ServiceConfigKey::builder().service_id(service).env("AWS_ENDPOINT_URL").profile("endpoint_url").build();
-    let key = key.map_err(|_| Error::bug("look for an endpoint: the key for the lookup is incomplete"))?;
+    let key = key.map_err(|_| Error::bug("cannot look for an endpoint: the key for the lookup is incomplete"))?;
     let own = found.service_config().and_then(|places| places.load_config(key));
     let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
     if !account.insecure && is_cleartext(&url) {
         return Err(Error::config(format!(
-            "reach {}: for {service}, AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile names \
-             another machine with `http://`, which sends secrets unencrypted; use `https://`, or set `insecure: true`",
+            "cannot reach {}: for {service}, AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile \
+             names another machine with `http://`, which sends secrets unencrypted; use `https://`, or set \
+             `insecure: true`",
             account.resource
         )));
     }
@@ -195,7 +194,7 @@ fn is_cleartext(url: &str) -> bool {
 /// Splits a URL into its scheme and its host with port.
 pub fn parts(url: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
-    let address = rest.split(['/', '?', '#']).next().and_then(|place| place.rsplit('@').next());
+    let address = rest.split(['/', '?', '#']).next().and_then(|authority| authority.rsplit('@').next());
     Some((scheme, address.unwrap_or_default()))
 }
 
@@ -238,8 +237,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         for id in ["first", "second"] {
             write(path.as_ref(), id);
-            let given = runtime.block_on(fresh.provide_credentials()).unwrap();
-            assert_eq!(given.access_key_id(), id);
+            let loaded = runtime.block_on(fresh.provide_credentials()).unwrap();
+            assert_eq!(loaded.access_key_id(), id);
         }
     }
 

@@ -80,6 +80,6 @@ impl Registration {
     /// Bug if the backend is not registered, such as the memory backend.
     pub fn of(backend: Backend) -> Result<&'static Self> {
         let found = ALL.iter().find(|registration| registration.backend == backend);
-        found.ok_or_else(|| Error::bug(format!("use backend {backend}: it is not registered")))
+        found.ok_or_else(|| Error::bug(format!("cannot use backend {backend}: it is not registered")))
     }
 }

@@ -3,8 +3,6 @@
 //! The task lives as long as the tail. While the engine processes a batch, the task reads the next one. Only one
 //! finished batch can wait in the channel. So a slow engine makes the task wait, too.
 
-use std::future::Future;
-
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -39,7 +37,7 @@ impl TaskTail {
 impl Tail for TaskTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async {
-            let ended = || Error::bug("follow a source: the task that reads it has ended");
+            let ended = || Error::bug("cannot follow a source: the task that reads it has ended");
             self.batches.recv().await.ok_or_else(ended)?
         })
     }

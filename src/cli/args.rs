@@ -61,7 +61,8 @@ pub fn version() -> &'static str {
 /// Keeps a second copy of a Teleport cluster's backend (DynamoDB, etcd, PostgreSQL or SQLite), or of any DynamoDB
 /// table, etcd keys or PostgreSQL tables, and never lets it drift.
 #[derive(Debug, Parser)]
-#[command(name = "driftless", version = version(), after_help = EXAMPLES, max_term_width = 110, propagate_version = true)]
+#[command(name = "driftless", version = version(), propagate_version = true)]
+#[command(after_help = EXAMPLES, max_term_width = 110)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -128,8 +129,9 @@ the owner has shown no sign of life for ten seconds. Serves /metrics, /livez, /r
     Run(Follow),
     /// Read every source into its journal until stopped, and touch no destination
     #[command(after_help = "\
-The source may delete changes once the journal has them. Continues where the journal ends. If the source no longer has \
-the next changes, the journal notes a gap. Stop a `run` of the same configuration first: both need the same journal.")]
+Continues where the journal ends, and lets the source delete the changes that the journal has. If the source no longer \
+has the next changes, the journal notes a gap. Stop a `run` of the same configuration first: both need the same \
+journal.")]
     Capture(Target),
     /// Write the changes of a past period from the journal into the destination
     #[command(after_help = "\
@@ -150,7 +152,8 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     /// Compare both sides, also while they change; exit code 4 if they differ
     #[command(after_help = "\
 While `run` follows the source, changes that are still in flight do not count as differences, and --repair asks \
-that process to correct the copy. Otherwise `verify` compares both sides as they are.")]
+that process to correct the copy. If no process follows the source, \
+`verify` compares both sides as they are.")]
     Verify(Verify),
     /// Show the state and the lag of each pipeline
     Status(Status),
@@ -158,8 +161,8 @@ that process to correct the copy. Otherwise `verify` compares both sides as they
     #[command(after_help = "\
 Refuses a copy on which no auth server can start. If the source answers, first copies the last changes and compares \
 both sides. If the source does not answer, says how many seconds of changes may be missing, and asks you to confirm. \
-After the promotion, no driftless writes to the copy, whatever its configuration says. After a crash, run the same \
-command again to finish.\n\n\
+After the promotion, driftless refuses to write to the copy, whatever the configuration says. After a crash, run the \
+same command again to finish.\n\n\
 Exit codes: 0 promoted (now or earlier), 1 not possible now, 2 refused: a person must act.")]
     Promote(Promote),
     /// Rehearse a failover: start an auth server on a scratch copy, and measure how long it takes
@@ -248,7 +251,7 @@ pub struct Init {
     pub output: Option<PathBuf>,
 }
 
-/// Option of all commands that write.
+/// The option `--overwrite-live-cluster`, which every command that writes accepts.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Overwrite {
     /// Write even if an auth server runs on the destination: this destroys its cluster
@@ -265,7 +268,7 @@ pub struct Follow {
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
-    /// Replace the copy even if it came from another source, the source is empty now, or others have changed the copy
+    /// Replace the copy even if it came from another source, if others changed it, or if the source is now empty
     #[arg(long)]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
@@ -334,7 +337,7 @@ pub struct Verify {
     /// For the repair, take the pipeline over from the process that owns it
     #[arg(long, requires = "repair")]
     pub takeover: bool,
-    /// Replace the copy even if it came from another source, the source is empty now, or others have changed the copy
+    /// Replace the copy even if it came from another source, if others changed it, or if the source is now empty
     #[arg(long, requires = "repair")]
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.

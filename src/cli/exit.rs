@@ -52,12 +52,12 @@ impl From<&Error> for Exit {
 pub fn report(error: &Error, json: bool) -> Exit {
     let exit = Exit::from(error);
     if exit != Exit::Done {
-        say(&error.to_string(), exit, json);
+        write_line(&error.to_string(), exit, json);
     }
     exit
 }
 
-fn say(sentence: &str, exit: Exit, json: bool) {
+fn write_line(sentence: &str, exit: Exit, json: bool) {
     // A server's message may contain line breaks, but one error must stay one line.
     let sentence = sentence.split_whitespace().collect::<Vec<_>>().join(" ");
     let line = if json {
@@ -73,7 +73,7 @@ fn say(sentence: &str, exit: Exit, json: bool) {
 /// if that is a constant.
 pub fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
-        say(&describe(info), Exit::Failed, json);
+        write_line(&describe(info), Exit::Failed, json);
         std::process::exit(i32::from(Exit::Failed as u8));
     }));
 }

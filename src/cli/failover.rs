@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde_json::json;
 
 #[cfg(feature = "sqlite")]
 use crate::cli::args::Drill;
@@ -39,7 +40,7 @@ pub(super) async fn promote(mut config: Config, options: &Promote, printer: Prin
     refuse_conflicts(&config, &options.target).await?;
     let mut receipts = Vec::new();
     for pipeline in &config.pipelines {
-        receipts.push(promote::look(&config, pipeline).await?);
+        receipts.push(promote::preview(&config, pipeline).await?);
     }
     let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
     let objects = objects.collect::<Result<Vec<_>>>()?;
@@ -62,8 +63,8 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
     let open = || receipts.iter().filter(|receipt| !receipt.promoted && receipt.refusals.is_empty());
     let lost: String = open().filter(|receipt| receipt.source == Source::Lost).map(dry_run_text).collect();
     let question = format!(
-        "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will never \
-         be merged."
+        "{lost}\nThe source does not answer. Make the copy your cluster now? Changes that only the source has will \
+         never be merged."
     );
     let source_lost = lost.is_empty() || options.source_lost || ask_yes_no("--source-lost", &question)?;
     let used = || open().filter(|receipt| !receipt.servers.is_empty());
@@ -104,7 +105,7 @@ fn switch_to_pipeline_user(config: &Config) -> Result<()> {
     let folders = config.names().into_iter().map(|name| config.state_dir.join(name));
     let owner = folders.filter_map(|folder| folder.metadata().ok()).find(|folder| folder.uid() != 0);
     let Some(owner) = owner.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
-    let failed = |error| Error::config(format!("run this command as user {}", owner.uid())).because(error);
+    let failed = |error| Error::config(format!("cannot run this command as user {}", owner.uid())).because(error);
     let program = std::env::current_exe().map_err(failed)?;
     let mut again = std::process::Command::new(program);
     Err(failed(again.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec()))
@@ -119,11 +120,11 @@ async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
     for other in all.pipelines.iter().filter(|other| !config.pipelines.iter().any(|one| one.name == other.name)) {
         let there = Route::open(&all, other)?;
         for one in &config.pipelines {
-            let refused = |why: &str| Err(Error::config(format!("promote {}: {} {why}", one.name, other.name)));
+            let refused = |why: &str| Err(Error::config(format!("cannot promote {}: {} {why}", one.name, other.name)));
             if place(&Route::open(config, one)?) == place(&there) {
                 return refused("copies into the same store; promote both, each with `-p`");
             }
-            // A destination that does not answer cannot say whether it was promoted.
+            // If the other destination does not answer, assume that it was not promoted.
             let is_live = one.shares.contains(&other.name) && matches!(promote::mark::read(&there).await, Ok(Some(_)));
             if is_live && there.sink.layout == Layout::Teleport {
                 return refused("is another copy of the same cluster, and was promoted already");
@@ -133,8 +134,8 @@ async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Asks `question` at the terminal. Returns false if there is no terminal, or if the answer is not yes. `option` is the
-/// command-line flag that replaces the answer; an error suggests it.
+/// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal. If
+/// the answer cannot be read, the error suggests the command-line flag `option` instead.
 pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
     let (input, mut output) = (std::io::stdin(), std::io::stderr());
     if !input.is_terminal() {
@@ -143,7 +144,7 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
     let mut answer = String::new();
     let exchange = write!(output, "{question} Type yes: ").and_then(|()| output.flush());
     exchange.and_then(|()| input.lock().read_line(&mut answer)).map_err(|error| {
-        Error::config(format!("read your answer at the terminal: add `{option}` instead")).because(error)
+        Error::config(format!("cannot read your answer at the terminal; add `{option}` instead")).because(error)
     })?;
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
@@ -158,7 +159,7 @@ pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) ->
     for pipeline in config.pipelines.iter().filter(|one| !one.is_audit || config.pipelines.len() == 1) {
         let rehearsal = tokio::select! {
             done = Box::pin(drill::drill(config, pipeline, program, stopped.clone())) => done?,
-            _ = hangup.recv() => return Err(Error::transient("drill: the terminal was closed before the end")),
+            _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
         };
         if !rehearsal.passed {
             exit = Exit::Failed;
@@ -189,23 +190,20 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     loop {
         let mut closed = None;
         for pipeline in &config.pipelines {
-            let promoted = match Route::open(config, pipeline) {
-                Ok(route) => promote::mark::read(&route).await.map(|mark| mark.is_some()),
-                Err(error) => return Err(error),
-            };
-            match promoted {
-                Ok(true) => {}
+            let route = Route::open(config, pipeline)?;
+            match promote::mark::read(&route).await {
+                Ok(Some(_)) => {}
                 Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
-                Ok(false) | Err(_) => closed = Some(&pipeline.name),
+                Ok(None) | Err(_) => closed = Some(&pipeline.name),
             }
         }
         let Some(name) = closed else {
-            printer.event("gate", &serde_json::json!({ "open": true }), "open: an auth server may start here\n")?;
+            printer.event("gate", &json!({ "open": true }), "open: an auth server may start here\n")?;
             return Ok(Exit::Done);
         };
         if !options.wait {
             let what = format!("closed: {name} is still a copy; `driftless promote` makes it the live store\n");
-            printer.event("gate", &serde_json::json!({ "open": false, "pipeline": name }), &what)?;
+            printer.event("gate", &json!({ "open": false, "pipeline": name }), &what)?;
             return Ok(Exit::Failed);
         }
         if !std::mem::replace(&mut has_logged, true) {
@@ -220,7 +218,8 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
         // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
         if promote::mark::read(&Route::open(config, pipeline)?).await?.is_none() {
             return Err(Error::config(format!(
-                "reverse {}: the destination is still a copy; make it the live store first, with `driftless promote`",
+                "cannot reverse {}: the destination is still a copy; make it the live store first, with \
+                 `driftless promote`",
                 pipeline.name
             )));
         }
@@ -230,20 +229,21 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
     printer.text(&text).map(|()| Exit::Done)
 }
 
-/// If stdout is a file, gives it the owner and the mode of `original`. The output has the same passwords.
+/// If stdout is a file, gives it the owner and the mode of the configuration file `original`. The reversed
+/// configuration on stdout contains the same passwords as that file.
 fn protect_like(original: &Path) {
     let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };
     if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {
         // Only root may change a file's owner. If that fails, the group may differ too, so give it no access.
-        let is_given = fchown(&output, Some(original.uid()), Some(original.gid())).is_ok();
-        drop(output.set_permissions(Permissions::from_mode(original.mode() & if is_given { 0o666 } else { 0o606 })));
+        let has_owner = fchown(&output, Some(original.uid()), Some(original.gid())).is_ok();
+        drop(output.set_permissions(Permissions::from_mode(original.mode() & if has_owner { 0o666 } else { 0o606 })));
     }
 }
 
 pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
     for (name, what) in commands::forget::forget(config).await? {
-        printer.forgotten(&name, &what)?;
+        printer.event("forgotten", &json!({ "name": name, "what": what }), &format!("{name}: {what}\n"))?;
     }
     Ok(Exit::Done)
 }
@@ -265,7 +265,7 @@ fn facts(receipt: &Receipt) -> String {
         (Source::Lost, error) => format!("does not answer: {}", error.as_deref().unwrap_or("it is lost")),
     };
     let risk = match (receipt.source, receipt.data_at_risk_seconds, &receipt.last_change) {
-        (Source::Answers, ..) if !receipt.promoted => "none, because the copy gets everything first".to_owned(),
+        (Source::Answers, ..) if !receipt.promoted => "none: the last changes are copied first".to_owned(),
         (Source::Answers, ..) => "none".to_owned(),
         (_, Some(seconds), Some(until)) => {
             format!("changes of the last {seconds:.0} s may be missing; the copy is complete up to {until}")

@@ -1,5 +1,5 @@
-//! What a pipeline did in the last hours, for the page of the status server: samples for its charts, and events. The
-//! history is kept only in memory, so a restart clears it.
+//! The recent history of a pipeline, which the status page shows: samples for the charts, and events. The history is
+//! kept only in memory, so a restart clears it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const PERIOD: Micros = 30_000_000;
 /// LIMIT: number of events to keep.
 const EVENTS: usize = 20;
 
-/// What a pipeline did within half a minute.
+/// One point of the page's charts. It covers half a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
     /// The maximum of [`risk`] in this period, in seconds; NaN if unknown.
@@ -34,7 +34,7 @@ pub struct Event {
     pub what: String,
 }
 
-/// The last hours of one pipeline.
+/// The chart samples and the events of one pipeline in the last hours.
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
@@ -109,27 +109,27 @@ impl History {
 /// Returns one sentence for each event between two statuses of a pipeline.
 fn events(before: &Status, now: &Status) -> Vec<String> {
     let mut all = Vec::new();
-    let mut tell = |happened: bool, what: String| all.extend(happened.then_some(what));
+    let mut add_if = |happened: bool, what: String| all.extend(happened.then_some(what));
     let (is_silent, was_silent) = (!now.silence.is_zero(), !before.silence.is_zero());
-    tell(
+    add_if(
         before.state == State::Standby && !matches!(now.state, State::Standby | State::Stopped),
         "This process took the pipeline over.".to_owned(),
     );
-    tell(
+    add_if(
         before.state != State::Standby && now.state == State::Standby,
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
-    tell(is_first && !before.is_settled && now.is_settled, "The copy is complete.".to_owned());
-    tell(now.gaps > before.gaps, "The copy lacked changes, so a resync began.".to_owned());
+    add_if(is_first && !before.is_settled && now.is_settled, "The copy is complete.".to_owned());
+    add_if(now.gaps > before.gaps, "The copy lacked changes, so a resync began.".to_owned());
     let is_followed = matches!(now.state, State::CatchingUp | State::Following);
-    tell(before.state == State::Gap && is_followed, "The resync has ended.".to_owned());
+    add_if(before.state == State::Gap && is_followed, "The resync has ended.".to_owned());
     let repaired = now.repaired.saturating_sub(before.repaired);
-    tell(repaired > 0 && before.is_settled, format!("{repaired} rows of the copy were corrected."));
-    tell(is_silent && !was_silent, "The source has stopped answering.".to_owned());
-    tell(was_silent && !is_silent, format!("The source answers again, after {} s.", before.silence.as_secs()));
+    add_if(repaired > 0 && before.is_settled, format!("{repaired} rows of the copy were corrected."));
+    add_if(is_silent && !was_silent, "The source has stopped answering.".to_owned());
+    add_if(was_silent && !is_silent, format!("The source answers again, after {} s.", before.silence.as_secs()));
     let refusal = now.refusal.as_deref().filter(|_| before.refusal.is_none());
-    tell(refusal.is_some(), format!("The destination refused a commit: {}.", refusal.unwrap_or_default()));
+    add_if(refusal.is_some(), format!("The destination refused a commit: {}.", refusal.unwrap_or_default()));
     all
 }
 

@@ -23,9 +23,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::cli::history::History;
-use crate::cli::page::{Shown, page};
+use crate::cli::page::{PipelineInfo, page};
 use crate::commands::view::{View, Views, unready};
-use crate::engine::clock::{Clock as _, RealClock};
+use crate::commands::wall_clock;
 use crate::engine::status::Shared;
 use crate::error::{Error, Fault, Result};
 use crate::listen;
@@ -59,11 +59,6 @@ impl Dashboard {
         Self { pipelines, sides, metrics, histories }
     }
 
-    /// Returns the content of `/status.json`.
-    pub fn views(&self) -> Views {
-        Views { pipelines: self.pipelines.iter().map(|(shared, _)| View::from(&shared.get())).collect() }
-    }
-
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
     pub fn unready(&self) -> Vec<String> {
         let reason = |(shared, budget): &(Shared, Duration)| {
@@ -79,15 +74,15 @@ impl Dashboard {
         let parts = self.pipelines.iter().zip(&self.sides).zip(histories.iter());
         let shown = parts.map(|(((shared, budget), sides), history)| {
             let status = shared.get();
-            Shown { unready: unready(&status, *budget), status, sides, history }
+            PipelineInfo { unready: unready(&status, *budget), status, sides, history }
         });
-        page(&shown.collect::<Vec<_>>(), RealClock::default().wall())
+        page(&shown.collect::<Vec<_>>(), wall_clock())
     }
 
     /// Records each pipeline's status in its history, once a second. Never returns.
     async fn record_history(&self) {
         loop {
-            let now = RealClock::default().wall();
+            let now = wall_clock();
             for ((shared, _), history) in self.pipelines.iter().zip(self.histories().iter_mut()) {
                 history.note(shared.get(), now);
             }
@@ -133,7 +128,7 @@ impl Server {
                 }
                 kind => (Fault::Config, format!("{kind}; change `listen`")),
             };
-            Error::new(fault, format!("listen on {address}: {why}"))
+            Error::new(fault, format!("cannot listen on {address}: {why}"))
         })?;
         Ok(Self { listener })
     }
@@ -201,7 +196,8 @@ fn answer(dashboard: &Dashboard, method: &Method, path: &str) -> Response<Full<B
         },
         "/metrics" => content(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", dashboard.metrics()),
         "/status.json" => {
-            let json = serde_json::to_string(&dashboard.views()).expect("a view is plain data with text keys");
+            let pipelines = dashboard.pipelines.iter().map(|(shared, _)| View::from(&shared.get())).collect();
+            let json = serde_json::to_string(&Views { pipelines }).expect("a view is plain data with text keys");
             content(StatusCode::OK, "application/json", json + "\n")
         }
         "/" => content(StatusCode::OK, "text/html; charset=utf-8", dashboard.page()),

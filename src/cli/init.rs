@@ -18,7 +18,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
     let input = match (&options.teleport_config, &options.helm_values) {
         (Some(file), _) => (Input::TeleportConfig, file.as_path()),
         (None, Some(file)) => (Input::HelmValues, file.as_path()),
-        (None, None) => return Err(Error::bug("run `init`: the command line names no cluster")),
+        (None, None) => return Err(Error::bug("cannot run `init`: the command line names no cluster")),
     };
     let request = Request {
         input,

@@ -130,7 +130,7 @@ fn entry_line(journal: &str, entry: &Entry<'_>, values: bool) -> String {
             content: content(change, values),
         },
         Entry::Note(note) => {
-            let (note, at, snapshot, why, places) = journal::told(note);
+            let (note, at, snapshot, why, places) = journal::note_parts(note);
             What::Note { note, time: time(at), snapshot, why, places: places_value(places) }
         }
     };
@@ -239,7 +239,7 @@ fn listing_text(listing: &Listing) -> String {
         true => "no reader is registered\n".to_owned(),
         false => columns(["READER", "NEEDS FRAME", "KEPT FOR IT", "MOVED"], rows),
     });
-    let left = listing.left().filter(|_| !pipelines.is_empty());
+    let left = listing.orphaned_readers().filter(|_| !pipelines.is_empty());
     for (reader, file) in left.filter_map(|reader| Some((&reader.name, reader.file().ok()?))) {
         out.push_str(&format!(
             "{reader}: no pipeline has this name any more; delete {folder}/{file} to stop keeping changes for it\n"
@@ -254,7 +254,7 @@ fn listing_text(listing: &Listing) -> String {
             });
             out.push_str(&columns(["SNAPSHOT", "FIRST FRAME", "LAST FRAME", "BEGUN", "ENDED"], rows));
         }
-        Err(error) => out.push_str(&format!("could not read the snapshots: {error}\n")),
+        Err(error) => out.push_str(&format!("cannot read the snapshots: {error}\n")),
     }
     let (frames, count) = (number(frames), number(listing.segments.len() as u64));
     let (bytes, unpacked, from, to) = (size(bytes), size(unpacked), shown(earliest), shown(latest));
@@ -263,10 +263,7 @@ fn listing_text(listing: &Listing) -> String {
 
 fn checked_text(checked: &Checked) -> String {
     let Checked { name, sound, segments, frames, changes, items, damage, torn, seconds } = checked;
-    let mut out = String::new();
-    for what in damage {
-        out.push_str(&format!("  {what}\n"));
-    }
+    let out: String = damage.iter().map(|what| format!("  {what}\n")).collect();
     let verdict = if *sound { "sound" } else { "DAMAGED" };
     let torn = if *torn { "; the last write was interrupted or is still running, which is harmless" } else { "" };
     let (segments, frames, changes, items) = (number(*segments), number(*frames), number(*changes), number(*items));

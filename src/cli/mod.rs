@@ -52,10 +52,7 @@ pub fn main() -> Exit {
     start_logs(output);
     keep_memory_private();
     let done = runtime().and_then(|runtime| runtime.block_on(run(&command, Printer { json: output.json })));
-    match done {
-        Ok(exit) => exit,
-        Err(error) => exit::report(&error, output.json),
-    }
+    done.unwrap_or_else(|error| exit::report(&error, output.json))
 }
 
 fn start_logs(output: Output) {
@@ -67,17 +64,17 @@ fn start_logs(output: Output) {
 fn keep_memory_private() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "could not disable core dumps, which would contain keys and values");
+        tracing::warn!(%error, "cannot disable core dumps, which would contain keys and values");
     }
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("driftless").build();
-    runtime.map_err(|error| Error::transient("start the runtime").because(error))
+    runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))
 }
 
 async fn run(command: &Command, printer: Printer) -> Result<Exit> {
-    tokio::spawn(telemetry::waits::tell());
+    tokio::spawn(telemetry::waits::log_long_waits());
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
@@ -88,7 +85,7 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
             failover::drill(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
         }
         #[cfg(not(feature = "sqlite"))]
-        Command::Drill(_) => Err(Error::config("drill: this build of driftless lacks the feature `sqlite`")),
+        Command::Drill(_) => Err(Error::config("cannot run a drill: this build lacks the feature `sqlite`")),
         Command::Gate(options) => {
             failover::gate(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
         }
@@ -103,43 +100,27 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Capture(target) => {
             commands::capture::capture(&require_rows(load(target)?)?, &signals::listen()?).await.map(|()| Exit::Done)
         }
-        Command::Run(options) => {
-            work::run(load_to_write(&options.target, options.overwrite, options.replace_copy)?, options, printer).await
-        }
-        Command::Clone(options) => {
-            work::clone(load_to_write(&options.target, options.overwrite, options.replace_copy)?, options, printer)
-                .await
-        }
+        Command::Run(options) => work::run(options, printer).await,
+        Command::Clone(options) => work::clone(options, printer).await,
         #[cfg(feature = "journal")]
-        Command::Replay(options) => {
-            past::replay(require_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer)
-                .await
-        }
+        Command::Replay(options) => past::replay(options, printer).await,
         #[cfg(feature = "journal")]
-        Command::Restore(options) => {
-            past::restore(require_rows(load_to_write(&options.target, options.overwrite, false)?)?, options, printer)
-                .await
-        }
+        Command::Restore(options) => past::restore(options, printer).await,
         #[cfg(not(feature = "journal"))]
         Command::Replay(_) | Command::Restore(_) => {
-            Err(Error::config("restore or replay: this build of driftless lacks the feature `journal`"))
+            Err(Error::config("cannot restore or replay: this build of driftless lacks the feature `journal`"))
         }
-        Command::Verify(options) => {
-            work::compare(load_to_write(&options.target, options.overwrite, options.replace_copy)?, options, printer)
-                .await
-        }
+        Command::Verify(options) => work::compare(options, printer).await,
         #[cfg(feature = "journal")]
         Command::Journal(what) => journal::run(what, printer),
         #[cfg(not(feature = "journal"))]
-        Command::Journal(_) => {
-            Err(Error::config("read a journal: this build of driftless lacks the feature `journal`"))
-        }
+        Command::Journal(_) => Err(Error::config("cannot read a journal: this build lacks the feature `journal`")),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]
         Command::Demo(options) => demo::run(options, printer).await,
         #[cfg(not(feature = "sqlite"))]
-        Command::Demo(_) => Err(Error::config("run the demo: this build of driftless lacks the feature `sqlite`")),
+        Command::Demo(_) => Err(Error::config("cannot run the demo: this build lacks the feature `sqlite`")),
     }
 }
 
@@ -181,7 +162,7 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
     }
 }
 
-/// Reads the configuration, like [`load`], for a command that writes.
+/// Reads the configuration like [`load`], and adds the options `--overwrite-live-cluster` and `--replace-copy`.
 fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> Result<Config> {
     Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
 }
@@ -190,7 +171,7 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
 fn require_rows(config: Config) -> Result<Config> {
     if config.pipelines.is_empty() {
         return Err(Error::config(format!(
-            "use pipeline {}: it copies objects, and this command works only on a database; choose another pipeline",
+            "cannot use pipeline {}: it copies objects, and this command works only on a database; choose another one",
             config.names().join(", ")
         )));
     }
@@ -202,8 +183,8 @@ fn refuse_topics(config: Config) -> Result<Config> {
     match config.pipelines.iter().find(|pipeline| pipeline.has_topic()) {
         None => Ok(config),
         Some(pipeline) => Err(Error::config(format!(
-            "fail over pipeline {}: this command does not work through a topic; choose other pipelines with `-p`, or \
-             follow the steps in docs/kafka.md",
+            "cannot fail over pipeline {}: this command does not work through a topic; choose other pipelines with \
+             `-p`, or follow the steps in docs/kafka.md",
             Slice::pipeline(&pipeline.name)
         ))),
     }
@@ -220,7 +201,10 @@ fn load(target: &Target) -> Result<Config> {
         if !known.iter().any(|known| Slice::pipeline(known) == name) {
             let mut known: Vec<_> = known.into_iter().map(Slice::pipeline).collect();
             known.dedup();
-            return Err(Error::config(format!("find pipeline {name:?}: the file has only {}", known.join(", "))));
+            return Err(Error::config(format!(
+                "cannot find pipeline {name:?}: the file has only {}",
+                known.join(", ")
+            )));
         }
     }
     if !target.pipelines.is_empty() {

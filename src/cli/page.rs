@@ -1,9 +1,7 @@
 //! The page of the status server: how much data would be lost now, and what each pipeline does. It is one HTML document
 //! without scripts, which the browser reloads every second. It changes nothing and holds no secret.
 
-use std::fmt::Write as _;
-
-use crate::cli::history::{History, risk};
+use crate::cli::history::{Event, History, risk};
 use crate::cli::print::number;
 use crate::cli::watch::state_label;
 use crate::commands::view::{View, has_been_consistent, reason};
@@ -17,7 +15,7 @@ const PAGE: &str = include_str!("page.html");
 const CHART: (f64, f64) = (600.0, 80.0);
 
 /// One pipeline, as the page shows it.
-pub struct Shown<'p> {
+pub struct PipelineInfo<'p> {
     /// The pipeline's current status.
     pub status: Status,
     /// The names of its source and its destination.
@@ -40,7 +38,7 @@ struct Headline {
 }
 
 /// Returns the page.
-pub fn page(pipelines: &[Shown<'_>], now: Micros) -> String {
+pub fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
     let Headline { class, number, sentence } = headline(pipelines, now);
     let sections: String = pipelines.iter().map(|shown| section(shown, now)).collect();
     let values = [
@@ -56,24 +54,24 @@ pub fn page(pipelines: &[Shown<'_>], now: Micros) -> String {
     values.iter().fold(PAGE.to_owned(), |page, (name, value)| page.replacen(name, value, 1))
 }
 
-fn headline(pipelines: &[Shown<'_>], now: Micros) -> Headline {
+fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     let made = |class, number: &str, sentence: String| Headline { class, number: number.to_owned(), sentence };
-    let active: Vec<&Shown<'_>> = pipelines.iter().filter(|shown| is_active(&shown.status)).collect();
+    let active: Vec<&PipelineInfo<'_>> = pipelines.iter().filter(|shown| is_active(&shown.status)).collect();
     if active.is_empty() {
-        let what = "No pipeline runs in this process. If it stands by, look at the page of the process that copies.";
+        let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
         return made("warn", "Unknown", what.to_owned());
     }
-    if let Some(Shown { status, .. }) = active.iter().find(|shown| !shown.status.silence.is_zero()) {
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| !shown.status.silence.is_zero()) {
         return without_source(status, now);
     }
-    if let Some(Shown { status, .. }) = active.iter().find(|shown| shown.status.state == State::Gap) {
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| shown.status.state == State::Gap) {
         let what = format!(
             "The copy of {} lacks changes, and driftless is correcting it. Do not fail over to it before that is done.",
             escaped(&status.name)
         );
         return made("bad", "Unknown", what);
     }
-    if let Some(Shown { status, .. }) = active.iter().find(|shown| risk(&shown.status, now).is_none()) {
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| risk(&shown.status, now).is_none()) {
         let name = escaped(&status.name);
         return if status.epoch == 0 || has_been_consistent(status) {
             made("warn", "Unknown", format!("driftless does not know yet how old the copy of {name} is."))
@@ -83,7 +81,7 @@ fn headline(pipelines: &[Shown<'_>], now: Micros) -> Headline {
     }
     let seconds = active.iter().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max);
     let lost = span(seconds);
-    let is_odd = |shown: &&Shown<'_>| shown.unready.is_some() || !reason(&shown.status).is_empty();
+    let is_odd = |shown: &&PipelineInfo<'_>| shown.unready.is_some() || !reason(&shown.status).is_empty();
     let (class, next) = match active.iter().any(is_odd) {
         true => ("warn", "Look at the reason below."),
         false => ("ok", "There is nothing to do."),
@@ -118,8 +116,8 @@ fn is_active(status: &Status) -> bool {
     }
 }
 
-fn section(shown: &Shown<'_>, now: Micros) -> String {
-    let Shown { status, sides: [source, sink], unready, history } = shown;
+fn section(shown: &PipelineInfo<'_>, now: Micros) -> String {
+    let PipelineInfo { status, sides: [source, sink], unready, history } = shown;
     let is_silent = is_active(status) && !status.silence.is_zero();
     let class = match status.state {
         State::Standby => "ok",
@@ -139,26 +137,23 @@ fn section(shown: &Shown<'_>, now: Micros) -> String {
     if status.state == State::Snapshot && walk.ranges > 0 {
         let left = history.seconds_left(now).map(|left| format!(", about {} left", span(left))).unwrap_or_default();
         let (done, all, rows) = (walk.ranges_done, walk.ranges, number(walk.rows));
-        writeln!(out, "<progress max=\"{all}\" value=\"{done}\"></progress><p>{rows} rows read{left}</p>")
-            .unwrap_or(());
+        out += &format!("<progress max=\"{all}\" value=\"{done}\"></progress><p>{rows} rows read{left}</p>\n");
     }
     let why = unready.clone().unwrap_or_else(|| reason(status));
     if !why.is_empty() {
-        writeln!(out, "<p>{}</p>", escaped(&why)).unwrap_or(());
+        out += &format!("<p>{}</p>\n", escaped(&why));
     }
     out += "<div class=\"charts\">\n";
     out += &chart("Seconds at risk", 10.0, history.samples().map(|sample| sample.risk));
     out += &chart("Changes per second", 1.0, history.samples().map(|sample| sample.rate));
     out += "</div>\n<ul>\n";
-    for event in history.events() {
-        let (at, what) = (time(event.at), escaped(&event.what));
-        writeln!(out, "<li><time>{at}</time>{what}</li>").unwrap_or(());
-    }
+    let item = |event: &Event| format!("<li><time>{}</time>{}</li>\n", time(event.at), escaped(&event.what));
+    out.extend(history.events().map(item));
     out + "</ul>\n</section>\n"
 }
 
-/// Returns a line chart of `values`, with their maximum in the caption. The y-axis ends at the maximum, but at least at
-/// `top`, so that small values look small.
+/// Returns a line chart of `values`, with their maximum in the caption. The y-axis reaches at least `top`, so that
+/// small values look small.
 fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clone) -> String {
     let (width, height) = CHART;
     let most = values.clone().fold(0.0, f64::max);
@@ -201,7 +196,7 @@ mod tests {
     fn shown(history: &History, status: Status, unready: Option<&str>) -> String {
         let sides = ["sqlite /a".to_owned(), "sqlite /<b>".to_owned()];
         let status = Status { name: "cluster".into(), ..status };
-        page(&[Shown { status, sides: &sides, unready: unready.map(str::to_owned), history }], NOW)
+        page(&[PipelineInfo { status, sides: &sides, unready: unready.map(str::to_owned), history }], NOW)
     }
 
     #[test]

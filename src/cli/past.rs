@@ -8,17 +8,18 @@ use serde_json::{Value, json};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, number};
-use crate::cli::{progress, signals};
+use crate::cli::{load_to_write, progress, require_rows, signals};
 use crate::commands::journal::Bound;
 use crate::commands::outcome::{PlannedChanges, Replayed, Restored};
-use crate::commands::replay::{self, Wanted, dry_run};
+use crate::commands::replay::{self, ReplayOptions, dry_run};
 use crate::commands::restore;
 use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
 
-pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
-    let wanted = Wanted {
+pub(super) async fn replay(options: &Replay, printer: Printer) -> Result<Exit> {
+    let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+    let wanted = ReplayOptions {
         from: options.from.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
         speed: options.speed.clone(),
@@ -26,10 +27,10 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
     };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, sorts) = dry_run(&config, pipeline, &wanted).await?;
+            let (whole, planned) = dry_run(&config, pipeline, &wanted).await?;
             let mut value = to_json(&whole)?;
-            value["sorts"] = to_json(&sorts)?;
-            printer.event("dry_run", &value, &dry_run_text(&whole, &sorts))?;
+            value["sorts"] = to_json(&planned)?;
+            printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
         }
         return Ok(Exit::Done);
     }
@@ -40,7 +41,8 @@ pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -
     .await
 }
 
-pub(super) async fn restore(config: Config, options: &Restore, printer: Printer) -> Result<Exit> {
+pub(super) async fn restore(options: &Restore, printer: Printer) -> Result<Exit> {
+    let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
     let at: Bound = options.at.parse()?;
     let stop = signals::listen()?;
     each(&config, "restore", printer, restored, |pipeline, status| {
@@ -65,7 +67,7 @@ async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
         let done = progress::during(vec![status], !printer.json, working).await?.ok_or_else(|| {
             let only = if config.pipelines.len() > 1 { format!(" with `-p {name}`") } else { String::new() };
             Error::transient(format!(
-                "{verb} {name}: stopped before it was complete; run the same command{only} again to continue"
+                "cannot {verb} {name}: stopped before it was complete; run the same command{only} again to continue"
             ))
         })?;
         let seconds = begun.elapsed().as_secs_f64();
@@ -77,7 +79,7 @@ async fn each<'c, T: Serialize, F: Future<Output = Result<Option<T>>>>(
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value> {
-    serde_json::to_value(value).map_err(|_| Error::bug("write a result"))
+    serde_json::to_value(value).map_err(|_| Error::bug("cannot write a result"))
 }
 
 fn span(first: Option<&String>, last: Option<&String>) -> String {
@@ -98,20 +100,20 @@ fn restored(done: &Restored, seconds: f64) -> String {
     let (items, changes, ended) =
         (number(*items), number(*changes), snapshot_ended.as_deref().unwrap_or("an unknown time"));
     format!(
-        "{name}: restored the state at {at} ({place}) from snapshot {snapshot}, complete at {ended}, {items} items and \
-         {changes} changes, in {seconds:.1} s\n"
+        "{name}: restored the state at {at} ({place}) from snapshot {snapshot} (completed at {ended}): {items} items \
+         and {changes} changes, in {seconds:.1} s\n"
     )
 }
 
-fn dry_run_text(whole: &Replayed, sorts: &[PlannedChanges]) -> String {
+fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {
     let Replayed { name, from, until, changes, first, last } = whole;
     let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
     let mut out = format!("{name}: {changes} changes {span}, from {from} to {until}; driftless would write:\n");
-    let rows = sorts.iter().map(|sort| {
+    let rows = planned.iter().map(|sort| {
         let PlannedChanges { what, puts, patches, deletes, clears } = sort;
         [what.clone(), number(*puts), number(*patches), number(*deletes), number(*clears)]
     });
     let head = ["", "PUTS", "PATCHES", "DELETES", "CLEARS"];
-    out.push_str(&if sorts.is_empty() { "nothing\n".into() } else { columns(head, rows) });
+    out.push_str(&if planned.is_empty() { "nothing\n".into() } else { columns(head, rows) });
     out
 }

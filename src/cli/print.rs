@@ -1,7 +1,7 @@
 //! Prints results to stdout: tables for people, one JSON object per line for programs. No other file writes there.
 //!
-//! If the reader of stdout closes the pipe (`driftless verify | head -1`), that is no error. Further output is dropped,
-//! and the work continues to its own end and exit code. Only a command that does nothing but print ends early.
+//! A closed pipe (`driftless verify | head -1`) is not an error. The command drops further output, finishes its work,
+//! and exits with its usual code. Only a command that does nothing but print ends early.
 
 use std::io::{ErrorKind, Write};
 use std::time::Instant;
@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::cli::watch::Screen;
 use crate::commands::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
 use crate::commands::view::{View, Views};
-use crate::engine::clock::{Clock as _, RealClock};
+use crate::commands::wall_clock;
 use crate::engine::flow::live_cluster::time;
 use crate::error::{Error, Result};
 use crate::model::Level;
@@ -45,7 +45,7 @@ impl Printer {
     /// if stdout is closed.
     pub fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
         match width().filter(|_| !self.json) {
-            Some(width) => write(&screen.draw(views, width, &time(RealClock::default().wall()), Instant::now())),
+            Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
             None => self.status(views),
         }
     }
@@ -81,34 +81,9 @@ impl Printer {
         self.event("checked", &json!({ "errors": errors, "warnings": warnings }), &summary)
     }
 
-    /// Prints a step of the demo.
-    #[cfg(feature = "sqlite")]
-    pub fn step(self, step: &str) -> Result<()> {
-        self.event("step", &json!({ "what": step.trim_start() }), &format!("{step}\n"))
-    }
-
-    /// Prints the demo's last line.
-    #[cfg(feature = "sqlite")]
-    pub fn demonstrated(self, shown: &crate::commands::demo::Shown) -> Result<()> {
-        let crate::commands::demo::Shown { writes, missed, verified } = shown;
-        let verdict = if verified.equal { "the copy is equal" } else { "the copy DIFFERS" };
-        let people = format!(
-            "demo: {verdict}: {} items compared after {} writes, {} of them while driftless was dead\n",
-            number(verified.compared),
-            number(*writes),
-            number(*missed)
-        );
-        self.event("done", &json!({ "writes": writes, "missed": missed, "verify": verified }), &people)
-    }
-
     /// Prints `text` unchanged, even if `json` is set.
     pub fn text(self, text: &str) -> Result<()> {
         write(text).map(drop)
-    }
-
-    /// Prints what was removed for a pipeline, or what the operator must remove.
-    pub fn forgotten(self, name: &str, what: &str) -> Result<()> {
-        self.event("forgotten", &json!({ "name": name, "what": what }), &format!("{name}: {what}\n"))
     }
 
     /// Prints the IAM policy of one side.
@@ -119,9 +94,9 @@ impl Printer {
 
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
     pub fn dropped(self, dropped: &Dropped) -> Result<()> {
-        let Dropped { name, what, mend, .. } = dropped;
-        let mend = if mend.is_empty() { String::new() } else { format!("    {mend}\n") };
-        self.event("dropped", dropped, &format!("{name}: {what}\n{mend}"))
+        let Dropped { name, what, advice, .. } = dropped;
+        let advice = if advice.is_empty() { String::new() } else { format!("    {advice}\n") };
+        self.event("dropped", dropped, &format!("{name}: {what}\n{advice}"))
     }
 }
 
@@ -168,7 +143,7 @@ fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
 }
 
 fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
-    let CheckResult { name, side, severity, what, mend } = finding;
+    let CheckResult { name, side, severity, what, advice } = finding;
     let (severity, colour) = match severity {
         Level::Note => ("note", 32),
         Level::Warning => ("warning", 33),
@@ -176,15 +151,15 @@ fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
     };
     let severity = if is_coloured { format!("\x1b[{colour}m{severity}\x1b[0m") } else { severity.to_owned() };
     let place = if side.is_empty() { name.clone() } else { format!("{name} {side}") };
-    let mend = if mend.is_empty() { String::new() } else { format!("    {}\n", mend.replace('\n', "\n    ")) };
-    format!("{severity}: {place}: {what}\n{mend}")
+    let advice = if advice.is_empty() { String::new() } else { format!("    {}\n", advice.replace('\n', "\n    ")) };
+    format!("{severity}: {place}: {what}\n{advice}")
 }
 
 /// Returns the table of `status`, in lines of at most `width` characters if that is possible.
 pub(super) fn table(views: &[View], width: Option<usize>) -> String {
     let head = ["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND", "EPOCH", "FRONTIER"];
     let rows = views.iter().map(|view| {
-        // The destination did not answer, and only it knows what the copy holds.
+        // If the destination did not answer, nothing is known about the copy.
         let is_unknown = view.state == "unknown";
         [
             view.name.clone(),
@@ -263,18 +238,11 @@ pub(super) fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item 
     let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
-    let mut out = String::new();
-    for row in rows {
-        for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
-            if column + 1 == row.len() {
-                out.push_str(cell);
-            } else {
-                out.push_str(&format!("{cell:width$}  "));
-            }
-        }
-        out.push('\n');
-    }
-    out
+    let line = |row: &[String; N]| {
+        let padded: String = row[..N - 1].iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
+        format!("{padded}{}\n", row[N - 1])
+    };
+    rows.iter().map(line).collect()
 }
 
 /// Returns a whole number as text, with a space between thousands.
@@ -327,7 +295,7 @@ pub(super) fn write(text: &str) -> Result<bool> {
         Ok(()) => Ok(true),
         // Discard the output: a closed pipe does not make the command fail.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Error::transient(format!("write the result to stdout: {}", error.kind()))),
+        Err(error) => Err(Error::transient(format!("cannot write the result to stdout: {}", error.kind()))),
     }
 }
 

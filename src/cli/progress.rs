@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal as _, Write};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
@@ -20,18 +20,15 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: rates are averages over this time. It is long enough for a steady number, and short enough to show a stall.
 const WINDOW: Duration = Duration::from_secs(5);
 
-fn bars() -> &'static MultiProgress {
-    static BARS: OnceLock<MultiProgress> = OnceLock::new();
-    BARS.get_or_init(MultiProgress::new)
-}
+static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// Writes to stderr without damaging the bars.
+/// A writer for stderr that hides the progress bars while it writes.
 #[derive(Clone, Copy, Debug)]
 pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        bars().suspend(|| std::io::stderr().write(bytes))
+        BARS.suspend(|| std::io::stderr().write(bytes))
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -85,7 +82,7 @@ impl Line {
             let style = ProgressStyle::with_template("{prefix:.bold} {bar:24} {msg}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar())
                 .progress_chars("=> ");
-            bars().add(ProgressBar::new(1).with_style(style).with_prefix(shared.get().name))
+            BARS.add(ProgressBar::new(1).with_style(style).with_prefix(shared.get().name))
         });
         let now = shared.get();
         let (rows, changes) = (Meter::starting_at(now.walk.rows), Meter::starting_at(now.changes));
@@ -189,7 +186,7 @@ fn duration(time: Duration) -> String {
 struct Meter(VecDeque<(Duration, u64)>);
 
 impl Meter {
-    /// Starts at the current count `count`, so that the first rate is right, too.
+    /// Returns a meter that starts at `count`, so that the first rate does not include earlier work.
     fn starting_at(count: u64) -> Self {
         Self([(Duration::ZERO, count)].into())
     }

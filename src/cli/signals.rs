@@ -21,11 +21,11 @@ pub fn listen_quietly() -> Result<watch::Receiver<bool>> {
 
 /// Listens for the signal that a terminal sends when it closes.
 pub fn hangup() -> Result<Signal> {
-    signal(SignalKind::hangup()).map_err(|error| Error::bug("listen for signals").because(error))
+    signal(SignalKind::hangup()).map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 
 fn start(say: fn()) -> Result<watch::Receiver<bool>> {
-    let failed = |error| Error::bug("listen for signals").because(error);
+    let failed = |error| Error::bug("cannot listen for signals").because(error);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);

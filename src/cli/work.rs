@@ -9,14 +9,12 @@ use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
 use crate::cli::http::{Dashboard, Server};
 use crate::cli::print::Printer;
-use crate::cli::progress;
-use crate::cli::signals;
+use crate::cli::{load_to_write, progress, signals};
 use crate::commands::copy::copy;
 use crate::commands::objects::{ObjectRoute, once};
 use crate::commands::outcome::Verified;
-use crate::commands::run::Work;
+use crate::commands::run::Pipelines;
 use crate::commands::verify::{Sample, verify};
-use crate::config::Config;
 use crate::engine::diff::compare::Difference;
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
@@ -24,8 +22,9 @@ use crate::model;
 use crate::telemetry;
 use crate::telemetry::waits::of_stream;
 
-pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
-    let work = Work::open(&config, &[])?;
+pub(super) async fn run(options: &Follow, printer: Printer) -> Result<Exit> {
+    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+    let work = Pipelines::open(&config, &[])?;
     let stopped = signals::listen()?;
     let shown: Vec<Shared> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
     let metrics = telemetry::start_metrics()?;
@@ -48,10 +47,11 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
     progress::during(shown, !printer.json, running).await.map(|()| Exit::Done)
 }
 
-pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
+pub(super) async fn clone(options: &Follow, printer: Printer) -> Result<Exit> {
+    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
     let mut stopped = signals::listen()?;
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
-    Work::open(&config, &[])?;
+    Pipelines::open(&config, &[])?;
     for pipeline in &config.pipelines {
         let status = Shared::new(&pipeline.name);
         let copying = Box::pin(copy(&config, pipeline, options.takeover, status.clone(), stopped.clone()));
@@ -74,11 +74,12 @@ pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) ->
 }
 
 fn interrupted(name: &str) -> Error {
-    Error::transient(format!("copy {name}: stopped before the copy was complete; run `clone` again to continue"))
+    Error::transient(format!("cannot copy {name}: stopped before the copy was complete; run `clone` again to continue"))
 }
 
 /// Runs the command `verify`.
-pub(super) async fn compare(config: Config, options: &Verify, printer: Printer) -> Result<Exit> {
+pub(super) async fn compare(options: &Verify, printer: Printer) -> Result<Exit> {
+    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
     let mut exit = Exit::Done;
     let mut print = |verified: Verified, samples: Vec<(&str, String)>| {
         samples.iter().take(options.show).try_for_each(|(what, key)| printer.difference(what, key))?;

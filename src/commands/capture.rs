@@ -16,7 +16,7 @@ use crate::config::{Config, Enabled};
 use crate::engine::retry::{self, Reaction};
 use crate::error::{Error, Result};
 
-/// A capture that ran longer than this resets its count of failures.
+/// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
 const STEADY: Duration = Duration::from_secs(60);
 
 /// Captures every configured source until told to stop.
@@ -28,7 +28,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
     for pipeline in &config.pipelines {
         if pipeline.journal.enabled == Enabled::Off {
             return Err(Error::config(format!(
-                "capture {}: the pipeline has no journal; remove `enabled: false` from its `journal`",
+                "cannot capture {}: the pipeline has no journal; remove `enabled: false` from its `journal`",
                 pipeline.name
             )));
         }
@@ -38,16 +38,16 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
         }
         let opened = open(config, pipeline, Side::Source)?;
         let source = opened.source.zip(opened.followed);
-        let source = source.ok_or_else(|| Error::bug(format!("open {name}: no source")))?;
+        let source = source.ok_or_else(|| Error::bug(format!("cannot capture {name}: no source is open")))?;
         readers.push((name.to_owned(), Reader::alone(config, pipeline, name, source)?));
     }
     let mut running = JoinSet::new();
     for (name, reader) in readers {
-        running.spawn(one(name, reader, stop.clone()));
+        running.spawn(capture_with_retries(name, reader, stop.clone()));
     }
     let mut first = Ok(());
     while let Some(ended) = running.join_next().await {
-        let result = ended.unwrap_or_else(|_| Err(Error::bug("capture: a task has panicked")));
+        let result = ended.unwrap_or_else(|_| Err(Error::bug("cannot capture a source: its task has panicked")));
         if let (Err(error), false) = (&result, running.is_empty()) {
             tracing::error!(%error, "a capture has stopped; the others continue");
         }
@@ -57,7 +57,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
 }
 
 /// Captures one source, and retries after temporary errors.
-async fn one(name: String, reader: Reader, mut stop: watch::Receiver<bool>) -> Result<()> {
+async fn capture_with_retries(name: String, reader: Reader, mut stop: watch::Receiver<bool>) -> Result<()> {
     let (mut failures, mut has_worked) = (0, false);
     loop {
         tracing::info!(source = name, "capturing into the journal");
@@ -76,7 +76,7 @@ async fn one(name: String, reader: Reader, mut stop: watch::Receiver<bool>) -> R
                 drop(reader.stop().await);
                 return Err(error.during(format!("capture {name}")));
             }
-            // The journal notes the gap, and the capture continues after it.
+            // The journal records the gap, and the capture continues after it.
             Reaction::Resync => retry::pause(failures),
             Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
         };

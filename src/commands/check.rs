@@ -2,9 +2,6 @@
 //!
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use futures_util::future::join_all;
 
 use crate::backends::endpoint::{Endpoint, Side};
@@ -12,25 +9,20 @@ use crate::commands::cost::cost;
 use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::outcome::{CheckResult, Policy};
 use crate::commands::route::{Route, open};
-use crate::commands::status::inspect;
+use crate::commands::status::{OWNER_WATCH, inspect};
 use crate::commands::{owner, pair, shared, work};
 use crate::config::{Config, Pipeline, Snapshot};
-use crate::engine::clock::RealClock;
 use crate::engine::preflight::{self, refusals};
 use crate::engine::status::Shared;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout, Level, Owner, Slice, StreamRecord};
 use crate::telemetry::waits::waiting;
 
-/// LIMIT: how long to watch whether an owner changes its record. A live owner does so at least every two and a half
-/// seconds.
-const OWNER_WATCH: Duration = Duration::from_millis(3_000);
-
 /// Returns all findings, for every pipeline of the configuration.
 pub async fn check(config: &Config) -> Vec<CheckResult> {
     let mut all = Vec::new();
     for siblings in config.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)) {
-        all.extend(merged(join_all(siblings.iter().map(|pipeline| of_pipeline(config, pipeline))).await));
+        all.extend(merged(join_all(siblings.iter().map(|pipeline| check_pipeline(config, pipeline))).await));
     }
     for pipeline in &config.object_pipelines {
         let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
@@ -46,14 +38,14 @@ pub async fn check(config: &Config) -> Vec<CheckResult> {
     all
 }
 
-async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
     let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
     match Route::open(config, pipeline) {
         Ok(route) => {
             let what = format!("`src` and `dst` of {} to answer", pipeline.name);
-            waiting(what, findings.of_route(config, route, pipeline)).await;
+            waiting(what, findings.check_route(config, route, pipeline)).await;
         }
-        Err(error) => findings.of_broken(&error, config, pipeline),
+        Err(error) => findings.report_open_errors(&error, config, pipeline),
     }
     findings.add_all("journal", shared::findings(config, pipeline));
     findings.list
@@ -93,6 +85,7 @@ pub fn policies(config: &Config) -> Result<Vec<Policy>> {
     Ok(all)
 }
 
+/// Collects the findings of one pipeline.
 struct Findings {
     name: String,
     list: Vec<CheckResult>,
@@ -101,11 +94,11 @@ struct Findings {
 }
 
 impl Findings {
-    fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, mend: &str) {
-        let (name, side, what, mend) = (self.name.clone(), side.to_owned(), what.into(), mend.to_owned());
+    fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
+        let (name, side, what, advice) = (self.name.clone(), side.to_owned(), what.into(), advice.to_owned());
         // A check of the destination may also ask the source, and find the same error again.
         if severity != Level::Error || !self.list.iter().any(|known| known.what == what) {
-            self.list.push(CheckResult { name, side, severity, what, mend });
+            self.list.push(CheckResult { name, side, severity, what, advice });
         }
     }
 
@@ -115,7 +108,7 @@ impl Findings {
     }
 
     /// Reports why a route cannot be opened: the errors of each side, or `error` if each side can be opened alone.
-    fn of_broken(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
+    fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
         let before = self.list.len();
         for side in [Side::Source, Side::Sink] {
             if let Err(error) = open(config, pipeline, side) {
@@ -127,78 +120,78 @@ impl Findings {
         }
     }
 
-    async fn of_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
+    async fn check_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
         if let Err(error) = route.local.may_make() {
             self.error("", &error);
         }
-        self.of_side("src", &route.source).await;
-        if self.sound("src") {
-            self.of_source(&route.source).await;
+        self.check_side("src", &route.source).await;
+        if self.has_no_errors("src") {
+            self.check_source(&route.source).await;
         }
-        self.of_side("dst", &route.sink).await;
+        self.check_side("dst", &route.sink).await;
         // A destination that does not exist yet holds nothing to check.
-        if !self.sound("dst") || !route.sink.is_there().await.unwrap_or(true) {
+        if !self.has_no_errors("dst") || !route.sink.has_database().await.unwrap_or(true) {
             return;
         }
-        if self.answers("src")
+        if self.has_answered("src")
             && let Err(error) = route.connect().await
         {
             return self.error("", &error);
         }
         let record = inspect(&route).await;
-        self.of_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
+        self.check_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
         let record = match record {
             Ok(record) => record,
             Err(error) => return self.error("dst", &error),
         };
         match &record {
-            Some(record) => self.of_record(&route, record).await,
-            None => self.of_contents(&route.sink, pipeline).await,
+            Some(record) => self.check_record(&route, record).await,
+            None => self.check_contents(&route.sink, pipeline).await,
         }
         self.refusals(&route, config, pipeline, record.as_ref()).await;
-        for (side, finding) in pair::concerns(&route).await {
+        for (side, finding) in pair::warnings(&route).await {
             self.add_all(side, vec![finding]);
         }
-        if self.sound("src") {
-            self.of_unseen("src", &route.source).await;
-            self.of_unseen("dst", &route.sink).await;
+        if self.has_no_errors("src") {
+            self.check_unseen("src", &route.source).await;
+            self.check_unseen("dst", &route.sink).await;
         }
-        if self.answers("src") {
-            self.of_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
+        if self.has_answered("src") {
+            self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
         }
     }
 
-    /// Warns of data on one side that a copy leaves out or a comparison cannot see.
-    async fn of_unseen(&mut self, name: &str, side: &Endpoint) {
+    /// Warns of data on one side that driftless does not copy, or that `verify` does not compare.
+    async fn check_unseen(&mut self, name: &str, side: &Endpoint) {
         match side.unseen(false).await {
             Err(error) => self.error(name, &error),
-            Ok(all) => all.iter().for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.mend)),
+            Ok(all) => all.iter().for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
         }
     }
 
-    /// Reports what `run` and `clone` would refuse, using their own checks.
+    /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
     async fn refusals(&mut self, route: &Route, config: &Config, pipeline: &Pipeline, record: Option<&StreamRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
-        let (_stop, told) = tokio::sync::watch::channel(false);
-        let pipeline = work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), told);
+        let (_stop, stopped) = tokio::sync::watch::channel(false);
+        let pipeline = work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), stopped);
         let found = match pipeline {
             Ok(pipeline) => refusals::refusals(&pipeline, record).await,
             Err(error) => return self.error("", &error),
         };
-        let said = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
-        let source: Vec<Finding> = found.source.into_iter().filter(|finding| !said(finding)).collect();
-        if self.answers("src") {
+        let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
+        let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();
+        if self.has_answered("src") {
             self.add_all("src", source);
         }
         self.add_all("dst", found.sink);
     }
 
-    /// Reads the whole source. Reports what a first copy costs, and which items are too large for the destination.
-    /// Skips a source that charges for reads. Also skips a copy within one backend, where every item fits.
-    async fn of_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
+    /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
+    /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
+    async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
         let (source, sink) = (&route.source, &route.sink);
-        let is_concerned = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
-        let Some((store, limit)) = source.store.as_ref().filter(|_| is_concerned).zip(sink.limit()) else { return };
+        let needs_scan = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
+        let Some((store, limit)) = source.store.as_ref().filter(|_| needs_scan).zip(sink.limit()) else { return };
         if let Err(error) = sink.measure().await {
             return self.error("dst", &error);
         }
@@ -221,17 +214,17 @@ impl Findings {
     }
 
     /// Returns whether no request to this side has failed.
-    fn answers(&self, side: &str) -> bool {
+    fn has_answered(&self, side: &str) -> bool {
         !self.failed.iter().any(|failed| failed == side)
     }
 
     /// Returns whether a side has no errors so far. After an error, further checks would only repeat it.
-    fn sound(&self, side: &str) -> bool {
+    fn has_no_errors(&self, side: &str) -> bool {
         !self.list.iter().any(|finding| finding.side == side && finding.severity == Level::Error)
     }
 
     /// Adds the findings that the backend itself reports about a side.
-    async fn of_side(&mut self, name: &str, side: &Endpoint) {
+    async fn check_side(&mut self, name: &str, side: &Endpoint) {
         match side.findings().await {
             Err(error) => self.error(name, &error),
             Ok(findings) => self.add_all(name, findings),
@@ -240,12 +233,12 @@ impl Findings {
 
     fn add_all(&mut self, side: &str, findings: Vec<Finding>) {
         for finding in findings {
-            self.add(side, finding.level, finding.what, &finding.mend);
+            self.add(side, finding.level, finding.what, &finding.advice);
         }
     }
 
     /// Checks that the source can report its head and its tables.
-    async fn of_source(&mut self, source: &Endpoint) {
+    async fn check_source(&mut self, source: &Endpoint) {
         if let Some(source) = &source.source
             && let Err(error) = source.head().await
         {
@@ -259,8 +252,8 @@ impl Findings {
     }
 
     /// Reports an error if a cluster runs on the destination.
-    async fn of_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
-        let Some(guard) = route.guard(Arc::new(RealClock::default())) else { return };
+    async fn check_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
+        let Some(guard) = route.guard() else { return };
         if let Err(error) = guard.admit(record).await
             && error.fault() == Fault::Live
         {
@@ -269,7 +262,7 @@ impl Findings {
     }
 
     /// Reports what `run` will do to the data in a destination that has no record of this stream.
-    async fn of_contents(&mut self, sink: &Endpoint, pipeline: &Pipeline) {
+    async fn check_contents(&mut self, sink: &Endpoint, pipeline: &Pipeline) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
         if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
@@ -281,7 +274,7 @@ impl Findings {
         self.add("dst", Level::Note, format!("{} {what}", sink.describe()), "");
     }
 
-    async fn of_record(&mut self, route: &Route, record: &StreamRecord) {
+    async fn check_record(&mut self, route: &Route, record: &StreamRecord) {
         if !route.keeps_lanes && record.scope.lanes != route.scope.lanes {
             let what = format!(
                 "the pipeline has {} lanes, and `lanes` is now {}; `run` changes the number after it has written all \
@@ -297,21 +290,22 @@ impl Findings {
         }
         // Several processes share the partitions of a topic.
         if route.source.topic().is_none()
-            && let Some(owner) = self.alive(route, record).await
+            && let Some(owner) = self.live_owner(route, record).await
         {
             let what = format!("another process runs the pipeline ({})", owner.0);
             self.add("dst", Level::Warning, what, "`run` would stand by; `run --takeover` takes over at once");
         }
     }
 
-    /// Returns the stream's owner, if it is alive and does not use this state directory.
-    async fn alive(&self, route: &Route, record: &StreamRecord) -> Option<Owner> {
+    /// Returns the stream's owner if it is still running. Ignores an owner that uses the same state directory as this
+    /// process.
+    async fn live_owner(&self, route: &Route, record: &StreamRecord) -> Option<Owner> {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }
         tokio::time::sleep(OWNER_WATCH).await;
         let later = inspect(route).await.ok()??;
-        (later.pulse() != record.pulse()).then_some(later.owner)
+        (later.activity() != record.activity()).then_some(later.owner)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::convert::Bodies;
 use crate::engine::diff::pages::Pages;
 use crate::error::Result;
 use crate::filter::classes;
-use crate::model::{Batch, Row};
+use crate::model::Row;
 use crate::store::{Range, Store};
 
 /// The key of the cluster's name and identity.
@@ -29,17 +29,17 @@ const NAME: &[u8] = b"/cluster_configuration/name";
 const AUTHORITIES: &str = "/authorities/";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
 const NEEDED: [&str; 2] = ["host", "user"];
-/// The key ranges that hold the authorities and the cluster's name. Stores differ in which bound they include, so no
-/// bound is the key of an item.
+/// The key ranges that hold the authorities and the cluster's name. Some stores include a bound and others exclude it,
+/// so each bound is a key that no item has.
 const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
     [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
 /// LIMIT: how long `promote` may spend counting items.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: ranges that are read at the same time, and the size of their pages in bytes.
+/// LIMIT: how many key ranges are read at the same time, and the size of one page of rows in bytes.
 const AT_ONCE: usize = 8;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// What a store holds.
+/// A summary of the Teleport cluster in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     /// The cluster's name; empty if the store has none.
@@ -80,7 +80,7 @@ pub enum Keys {
 }
 
 impl Contents {
-    /// Returns the reasons for which no auth server may start on this store.
+    /// Returns the reasons why no auth server may start on this store.
     pub fn refusals(&self) -> Vec<String> {
         if self.cluster.is_empty() {
             return vec!["the copy has no cluster name, so an auth server would begin a new cluster there".to_owned()];
@@ -188,7 +188,6 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
         let mut contents = Contents::default();
         let mut pages = Pages::new(store, range, PAGE_BYTES);
         while let Some(page) = pages.next().await? {
-            let page: Batch = page;
             page.rows().try_for_each(|row| contents.note(row, bodies))?;
         }
         Ok(contents)
@@ -199,7 +198,7 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
     Ok(all)
 }
 
-/// Returns how the private keys in `active`, the active keys of an authority, are stored.
+/// Returns how the private keys of an authority are stored. `active` is the JSON of its active key pairs.
 fn keys(active: &Value) -> Keys {
     let pairs = ["tls", "ssh", "jwt"].into_iter().filter_map(|kind| active[kind].as_array()).flatten();
     // Type 0 means that the field holds the key itself. Teleport omits a type that is 0.

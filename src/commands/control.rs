@@ -44,7 +44,7 @@ pub enum Request {
     Repair,
     /// Finish the writes in progress and stop the pipeline. The answer comes at once.
     Stop,
-    /// Return the source's head, as the running reader knows it: a position for each partition.
+    /// Return the source's head: the newest position of each partition that the running process knows.
     Head,
 }
 
@@ -82,7 +82,7 @@ impl Server {
     pub fn bind(local: &Local) -> Result<Self> {
         let path = local.file(SOCKET);
         let failed = |error: std::io::Error| {
-            Error::config(format!("listen on {}: {}; choose another `state_dir`", path.display(), error.kind()))
+            Error::config(format!("cannot listen on {}: {}; choose another `state_dir`", path.display(), error.kind()))
         };
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
@@ -106,7 +106,7 @@ impl Server {
                     Ok((stream, _)) => stream,
                     Err(error) => {
                         // Most likely the process is out of file descriptors: wait until some are closed.
-                        tracing::warn!(%error, "the control socket could not accept a connection");
+                        tracing::warn!(%error, "cannot accept a connection on the control socket");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                         continue;
                     }
@@ -117,7 +117,7 @@ impl Server {
                 let answered = tokio::select! {
                     biased;
                     answered = answer(stream, &*handler) => answered,
-                    // Do not wait for an answer that only the stopped pipeline could give, such as its head.
+                    // A stopped pipeline never answers some requests, such as `head`. So stop waiting.
                     () = stopping(&mut stop) => Ok(()),
                 };
                 if let Err(error) = answered {
@@ -176,25 +176,25 @@ async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), most: u64) -> std::
 /// # Errors
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
 /// request failed. Corrupt, if the process runs another version of driftless.
-pub async fn ask(local: &Local, request: Request, patience: Duration) -> Result<Option<Value>> {
+pub async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<Option<Value>> {
     let Ok(reached) = SocketPath::new(local) else { return Ok(None) };
     let Ok(mut stream) = UnixStream::connect(&reached.path).await else { return Ok(None) };
     let attempt = format!("ask the process that uses {}", local.dir().display());
-    let broken = |error: std::io::Error| Error::transient(format!("{attempt}: {}", error.kind()));
-    let line = serde_json::to_string(&request).map_err(|_| Error::bug("write a control request"))? + "\n";
+    let broken = |error: std::io::Error| Error::transient(format!("cannot {attempt}: {}", error.kind()));
+    let line = serde_json::to_string(&request).map_err(|_| Error::bug("cannot write a control request"))? + "\n";
     let (reader, mut writer) = stream.split();
     let exchange = async {
         writer.write_all(line.as_bytes()).await.map_err(broken)?;
         read_line(&mut BufReader::new(reader), MAX_ANSWER).await.map_err(broken)
     };
-    let line = tokio::time::timeout(patience, exchange)
+    let line = tokio::time::timeout(timeout, exchange)
         .await
-        .map_err(|_| Error::transient(format!("{attempt}: no answer within {} s", patience.as_secs())))??;
-    let line = line.ok_or_else(|| Error::transient(format!("{attempt}: it ended without an answer")))?;
+        .map_err(|_| Error::transient(format!("cannot {attempt}: no answer within {} s", timeout.as_secs())))??;
+    let line = line.ok_or_else(|| Error::transient(format!("cannot {attempt}: it ended without an answer")))?;
     match serde_json::from_str(&line) {
         Ok(Answer::Ok(value)) => Ok(Some(value)),
         Ok(Answer::Error(error)) => Err(Error::new(Fault::Rejected, error)),
-        Err(_) => Err(Error::corrupt(format!("{attempt}: it runs another version of driftless; restart it"))),
+        Err(_) => Err(Error::corrupt(format!("cannot {attempt}: it runs another version of driftless; restart it"))),
     }
 }
 
@@ -228,9 +228,7 @@ mod tests {
             Box::pin(async move {
                 match request {
                     Request::Status => Ok(serde_json::json!({ "state": "following" })),
-                    Request::Repair | Request::Stop | Request::Head => {
-                        Err(Error::transient("repair: the source is away"))
-                    }
+                    Request::Repair | Request::Stop | Request::Head => Err(Error::transient("the source is away")),
                 }
             })
         }
@@ -248,7 +246,7 @@ mod tests {
         let answer = ask(&local, Request::Status, TIMEOUT).await.unwrap().unwrap();
         assert_eq!(answer["state"], "following");
         let error = ask(&local, Request::Repair, TIMEOUT).await.unwrap_err();
-        assert_eq!(error.to_string(), "repair: the source is away");
+        assert_eq!(error.to_string(), "the source is away");
         let reached = SocketPath::new(&local).unwrap();
         let mut stream = UnixStream::connect(&reached.path).await.unwrap();
         stream.write_all(b"{\"op\":\"sing\"}\n").await.unwrap();

@@ -7,13 +7,12 @@ use tokio::sync::watch;
 use crate::commands::outcome::Copied;
 use crate::commands::promote::mark;
 use crate::commands::route::Route;
-use crate::commands::work;
-use crate::commands::{owner, pair};
+use crate::commands::{owner, pair, work};
 use crate::config::{Config, Pipeline};
 use crate::engine::phase::copy_once;
 use crate::engine::pipeline::Pipeline as Work;
 use crate::engine::status::Shared;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::telemetry::waits::{of_stream, waiting};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
@@ -39,13 +38,7 @@ pub async fn copy(
 ) -> Result<Option<Copied>> {
     let mut route = Route::open(config, pipeline)?;
     let begun = Instant::now();
-    let Some(ownership) = owner::acquire(&route.local)? else {
-        return Err(Error::config(format!(
-            "copy {}: another process of this machine runs a pipeline of this name; {}",
-            route.stream,
-            route.local.taken()
-        )));
-    };
+    let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.stream))?;
     let sides = waiting("the source and the destination to answer", route.connect());
     of_stream(pipeline.name.as_str().into(), sides).await?;
     route.warn_of_unseen().await;

@@ -3,20 +3,17 @@
 //! Some destinations limit the size of an item. The copy leaves out larger items, and operators should know that before
 //! they need the copy.
 
-use std::ops::ControlFlow;
-
 use crate::backends::endpoint::Endpoint;
-use crate::commands::pages;
+use crate::commands::{pages, wall_clock};
 use crate::convert::{Converter, LeftOut, Verdict};
-use crate::engine::clock::{Clock as _, RealClock};
 use crate::error::Result;
-use crate::model::{Batch, shown};
+use crate::model::{Row, shown};
 use crate::store::Store;
 
-/// LIMIT: of the items that are too large, at most this many are named.
+/// LIMIT: how many keys of oversized items `check` lists.
 const NAMED: usize = 10;
 
-/// What `check` learns by reading a source.
+/// The size of a first copy, and the items that it would leave out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     /// Items that a first copy would write.
@@ -35,28 +32,26 @@ pub struct Cost {
 /// When the source cannot be read.
 pub async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Endpoint) -> Result<Cost> {
     let (mut cost, mut body) = (Cost::default(), Vec::new());
-    let now = RealClock::default().wall();
-    let look = |page: &Batch| {
-        for row in page.rows() {
-            body.clear();
-            match converter.translate(row, now, &mut body)? {
-                Verdict::Body => {
-                    cost.items += 1;
-                    if let Some(units) = sink.write_units(row.key, &body)? {
-                        *cost.units.get_or_insert(0) += units;
-                    }
+    let now = wall_clock();
+    let count = |row: Row<'_>| {
+        body.clear();
+        match converter.translate(row, now, &mut body)? {
+            Verdict::Body => {
+                cost.items += 1;
+                if let Some(units) = sink.write_units(row.key, &body)? {
+                    *cost.units.get_or_insert(0) += units;
                 }
-                Verdict::LeaveOut(LeftOut::TooLarge) => {
-                    cost.too_large += 1;
-                    if cost.named.len() < NAMED {
-                        cost.named.push(shown(&row.table.name, row.key));
-                    }
-                }
-                _ => {}
             }
+            Verdict::LeaveOut(LeftOut::TooLarge) => {
+                cost.too_large += 1;
+                if cost.named.len() < NAMED {
+                    cost.named.push(shown(&row.table.name, row.key));
+                }
+            }
+            _ => {}
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(false)
     };
-    pages::each(store, look).await?;
+    pages::any_row(store, count).await?;
     Ok(cost)
 }

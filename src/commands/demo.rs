@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Result of the demo.
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct DemoResult {
     /// Writes to the cluster during the demo.
     pub writes: u64,
     /// Writes to the cluster while the replicator was dead.
@@ -39,12 +39,12 @@ pub struct Shown {
 ///
 /// # Errors
 /// When a step fails, with what was attempted.
-pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Result<Shown> {
+pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Result<DemoResult> {
     let folder = Folder::new(keep)?;
-    let cluster = Cluster::create(&folder.path.join("cluster"))?;
-    say(&format!("created a cluster's backend with {ITEMS} items: {}", cluster.file.display()));
+    let cluster = create_cluster(&folder.path.join("cluster"))?;
+    say(&format!("created a cluster's backend with {ITEMS} items: {}", cluster.display()));
     let program = Program::new(&folder.path)?;
-    let writer = cluster.start_writing();
+    let writer = Writer::start(cluster);
     say("the cluster writes all the time; starting driftless: driftless run -c clone.yaml");
     let mut running = program.start()?;
     let view = program.until("the first copy", &mut running, |view| view.consistent).await?;
@@ -60,7 +60,7 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     let missed = writer.count() - before;
     say(&format!("driftless was dead for two seconds and missed {missed} writes; starting it again"));
     let mut running = program.start()?;
-    let view = program.until("catching up", &mut running, |view| view.consistent).await?;
+    let view = program.until("the copy to catch up", &mut running, |view| view.consistent).await?;
     say(&format!("continued from its checkpoint in the copy; {}", line(&view, writer.count())));
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_millis(600)).await;
@@ -69,10 +69,10 @@ pub async fn demo(keep: Option<&Path>, say: &mut (dyn FnMut(&str) + Send)) -> Re
     let writes = writer.stop()?;
     say("the cluster stopped writing; comparing both sides: driftless verify -c clone.yaml");
     let config = config::load(&program.config)?;
-    let pipeline = config.pipelines.first().ok_or_else(|| Error::bug("read the demo's configuration"))?;
+    let pipeline = config.pipelines.first().ok_or_else(|| Error::bug("cannot read the demo's configuration"))?;
     let (verified, _) = verify(&config, pipeline, false, false, 0).await?;
     kill(running)?;
-    Ok(Shown { writes, missed, verified })
+    Ok(DemoResult { writes, missed, verified })
 }
 
 fn line(view: &View, writes: u64) -> String {
@@ -81,11 +81,8 @@ fn line(view: &View, writes: u64) -> String {
 }
 
 fn kill(mut child: Child) -> Result<()> {
-    child
-        .kill()
-        .and_then(|()| child.wait())
-        .map(drop)
-        .map_err(|error| Error::transient("stop the demo's replicator").because(error))
+    let killed = child.kill().and_then(|()| child.wait());
+    killed.map(drop).map_err(|error| Error::transient("cannot stop the demo's replicator").because(error))
 }
 
 /// The demo's folder, removed at the end unless the user keeps it.
@@ -100,7 +97,7 @@ impl Folder {
         let path = keep.map_or_else(|| std::env::temp_dir().join(name), Path::to_owned);
         // The configuration is in this folder and names it, so the path must be absolute.
         let made = std::path::absolute(&path).and_then(|path| std::fs::create_dir_all(&path).map(|()| path));
-        let path = made.map_err(|error| Error::config(format!("create {}", path.display())).because(error))?;
+        let path = made.map_err(|error| Error::config(format!("cannot create {}", path.display())).because(error))?;
         Ok(Self { path, keep: keep.is_some() })
     }
 }
@@ -132,12 +129,12 @@ impl Program {
             side("copy"),
             state.display().to_string()
         );
-        std::fs::write(&config, yaml).map_err(|error| Error::config("write the demo's clone.yaml").because(error))?;
+        std::fs::write(&config, yaml).map_err(|error| Error::config("cannot write clone.yaml").because(error))?;
         Ok(Self { config, local: Local::new(&state, "demo"), log: folder.join("replica.log") })
     }
 
     fn start(&self) -> Result<Child> {
-        let failed = |error| Error::transient("start the demo's replicator").because(error);
+        let failed = |error| Error::transient("cannot start the demo's replicator").because(error);
         let program = std::env::current_exe().map_err(failed)?;
         let mut command = Command::new(program);
         let log = std::fs::File::options().create(true).append(true).open(&self.log).map_err(failed)?;
@@ -151,24 +148,23 @@ impl Program {
         self.until("an answer", running, |_| true).await
     }
 
-    /// Waits until `wished` accepts the status of the process, and returns that status. `what` names the step, for
+    /// Waits until `accepts` returns true for the process's status, and returns that status. `what` names the step, for
     /// errors.
-    async fn until(&self, what: &str, running: &mut Child, wished: impl Fn(&View) -> bool) -> Result<View> {
+    async fn until(&self, what: &str, running: &mut Child, accepts: impl Fn(&View) -> bool) -> Result<View> {
         let begun = Instant::now();
         loop {
             if let Ok(Some(answer)) = control::ask(&self.local, Request::Status, Duration::from_secs(2)).await {
-                let view: View = serde_json::from_value(answer).map_err(|_| Error::bug("read the demo's status"))?;
-                if wished(&view) {
+                let view: View = serde_json::from_value(answer).map_err(|_| Error::bug("cannot read the status"))?;
+                if accepts(&view) {
                     return Ok(view);
                 }
             }
-            let ended =
-                running.try_wait().map_err(|error| Error::transient("watch the demo's replicator").because(error))?;
-            if ended.is_some() || begun.elapsed() > TIMEOUT {
+            let failed = |error| Error::transient("cannot watch the demo's replicator").because(error);
+            if running.try_wait().map_err(failed)?.is_some() || begun.elapsed() > TIMEOUT {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let last = log.lines().last().unwrap_or("nothing");
                 return Err(Error::transient(format!(
-                    "wait for {what}: the replicator ended, or took too long; its last log line: {last}"
+                    "cannot wait for {what}: the replicator ended, or took too long; its last log line: {last}"
                 )));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -176,16 +172,11 @@ impl Program {
     }
 }
 
-/// The simulated cluster's backend: a SQLite file in Teleport's layout.
-struct Cluster {
-    file: PathBuf,
-}
-
-/// The thread that writes to the cluster.
-struct Writing {
+/// The thread that writes to the cluster. It returns the number of its writes.
+struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
-    thread: std::thread::JoinHandle<rusqlite::Result<()>>,
+    thread: std::thread::JoinHandle<rusqlite::Result<u64>>,
 }
 
 /// The tables of Teleport's `lite` backend.
@@ -195,35 +186,28 @@ create index kv_expires on kv (expires);
 create table events (id INTEGER PRIMARY KEY, type TEXT NOT NULL, created INTEGER NOT NULL, kv_key TEXT NOT NULL, kv_modified INTEGER NOT NULL, kv_expires DATETIME, kv_value BLOB, kv_revision TEXT NOT NULL DEFAULT \"\");
 create index events_created on events (created);";
 
-impl Cluster {
-    fn create(folder: &Path) -> Result<Self> {
-        let failed = |error: rusqlite::Error| Error::transient("create the demo's cluster").because(error);
-        std::fs::create_dir_all(folder).map_err(|error| Error::config("create the demo's cluster").because(error))?;
-        let file = folder.join("sqlite.db");
-        let mut connection = rusqlite::Connection::open(&file).map_err(failed)?;
-        connection.execute_batch(SCHEMA).map_err(failed)?;
-        let transaction = connection.transaction().map_err(failed)?;
-        for n in 0..ITEMS {
-            put(&transaction, &format!("/nodes/default/{n:08}"), n, false).map_err(failed)?;
-        }
-        transaction.commit().map_err(failed)?;
-        Ok(Self { file })
+/// Creates the simulated cluster's backend, a SQLite file in Teleport's layout. Returns its path.
+fn create_cluster(folder: &Path) -> Result<PathBuf> {
+    const FAILED: &str = "cannot create the demo's cluster";
+    let failed = |error: rusqlite::Error| Error::transient(FAILED).because(error);
+    std::fs::create_dir_all(folder).map_err(|error| Error::config(FAILED).because(error))?;
+    let file = folder.join("sqlite.db");
+    let mut connection = rusqlite::Connection::open(&file).map_err(failed)?;
+    connection.execute_batch(SCHEMA).map_err(failed)?;
+    let transaction = connection.transaction().map_err(failed)?;
+    for n in 0..ITEMS {
+        put(&transaction, &format!("/nodes/default/{n:08}"), n, false).map_err(failed)?;
     }
-
-    fn start_writing(&self) -> Writing {
-        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (file, told, counted) = (self.file.clone(), Arc::clone(&stop), Arc::clone(&count));
-        let thread = std::thread::spawn(move || write(&file, &told, &counted));
-        Writing { stop, count, thread }
-    }
+    transaction.commit().map_err(failed)?;
+    Ok(file)
 }
 
-fn write(file: &Path, told: &AtomicBool, counted: &AtomicU64) -> rusqlite::Result<()> {
+fn write(file: &Path, stop: &AtomicBool, count: &AtomicU64) -> rusqlite::Result<u64> {
     let mut connection = rusqlite::Connection::open(file)?;
     connection.busy_timeout(Duration::from_secs(10))?;
     let mut n = 0;
     // ORDERING: a flag and a progress count; they publish no other data.
-    while !told.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         n += 1;
         let transaction = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
         match n % 5 {
@@ -234,10 +218,10 @@ fn write(file: &Path, told: &AtomicBool, counted: &AtomicU64) -> rusqlite::Resul
         }
         transaction.commit()?;
         // ORDERING: a progress count; it publishes no other data.
-        counted.store(n, Ordering::Relaxed);
+        count.store(n, Ordering::Relaxed);
         std::thread::sleep(PAUSE);
     }
-    Ok(())
+    Ok(n)
 }
 
 fn put(connection: &rusqlite::Connection, key: &str, n: u64, event: bool) -> rusqlite::Result<()> {
@@ -270,7 +254,13 @@ fn delete(connection: &rusqlite::Connection, key: &str) -> rusqlite::Result<()> 
     Ok(())
 }
 
-impl Writing {
+impl Writer {
+    fn start(file: PathBuf) -> Self {
+        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let shared = (Arc::clone(&stop), Arc::clone(&count));
+        Self { stop, count, thread: std::thread::spawn(move || write(&file, &shared.0, &shared.1)) }
+    }
+
     fn count(&self) -> u64 {
         // ORDERING: a progress count.
         self.count.load(Ordering::Relaxed)
@@ -279,10 +269,7 @@ impl Writing {
     fn stop(self) -> Result<u64> {
         // ORDERING: a flag; the thread is joined before its results are read.
         self.stop.store(true, Ordering::Relaxed);
-        let count = Arc::clone(&self.count);
-        let written = self.thread.join().map_err(|_| Error::bug("write to the demo's cluster: the writer panicked"))?;
-        written.map_err(|error| Error::transient("write to the demo's cluster").because(error))?;
-        // ORDERING: the thread has ended.
-        Ok(count.load(Ordering::Relaxed))
+        let written = self.thread.join().map_err(|_| Error::bug("the writer of the demo's cluster has panicked"))?;
+        written.map_err(|error| Error::transient("cannot write to the demo's cluster").because(error))
     }
 }

@@ -26,11 +26,10 @@ use crate::backends::converters::bodies;
 use crate::commands::cluster::{self, Contents};
 use crate::commands::copy::copy;
 use crate::commands::local::Local;
-use crate::commands::owner;
 use crate::commands::promote::{self, Receipt};
 use crate::commands::route::Route;
+use crate::commands::{owner, stopping};
 use crate::config::{self, Config, Pipeline};
-use crate::engine::clock::RealClock;
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
 use crate::filter::classes::Class;
@@ -67,7 +66,7 @@ pub struct Program<'p> {
 pub struct Rehearsal {
     /// Stream name.
     pub pipeline: String,
-    /// Whether an auth server ran the cluster of the destination.
+    /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
     pub passed: bool,
     /// Why the rehearsal failed, in one sentence each.
     pub problems: Vec<String>,
@@ -76,7 +75,7 @@ pub struct Rehearsal {
     /// What the destination holds.
     #[serde(flatten)]
     pub contents: Contents,
-    /// Seconds until the auth server was ready, from its start.
+    /// Seconds from the start of the auth server until it was ready.
     pub start_seconds: f64,
     /// Seconds that the whole rehearsal took.
     pub seconds: f64,
@@ -94,19 +93,19 @@ pub async fn drill(
     mut stop: watch::Receiver<bool>,
 ) -> Result<Rehearsal> {
     let begun = Instant::now();
-    let refused = |why: String| Error::config(format!("drill {}: {why}", pipeline.name));
+    let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
     if pipeline.dst.layout() != Layout::Teleport {
         return Err(refused("the pipeline copies tables, and `drill` needs the copy of a Teleport cluster".to_owned()));
     }
     let version = Command::new(program.teleport).arg("version").stdin(Stdio::null()).output();
     version.map_err(|error| {
         refused(format!(
-            "cannot start {}: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
+            "{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
             program.teleport.display(),
             error.kind()
         ))
     })?;
-    let Receipt { contents, refusals, warnings, .. } = promote::look(config, pipeline).await?;
+    let Receipt { contents, refusals, warnings, .. } = promote::preview(config, pipeline).await?;
     let mut rehearsal = Rehearsal {
         pipeline: pipeline.name.clone(),
         passed: false,
@@ -119,13 +118,13 @@ pub async fn drill(
     if rehearsal.problems.is_empty() {
         let local = Local::new(&config.state_dir.join(&pipeline.name), "drill");
         let Some(_lock) = owner::acquire(&local)? else {
-            return Err(refused("another `drill` of this pipeline runs; wait for its end".to_owned()));
+            return Err(refused("another `drill` of this pipeline is running; wait until it ends".to_owned()));
         };
         let scratch = Scratch::new(&local)?;
         let config = scratch.copy(pipeline, stop.clone()).await?;
         tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => return Err(stopped()),
+            () = stopping(&mut stop) => return Err(stopped()),
             done = scratch.rehearse(&config, program, &mut rehearsal) => done?,
         }
         scratch.remove()?;
@@ -136,7 +135,7 @@ pub async fn drill(
 }
 
 fn stopped() -> Error {
-    Error::transient("drill: stopped before the end; its files are removed")
+    Error::transient("the drill was stopped before its end; its files are removed")
 }
 
 /// The folder with the scratch copy and the server's files. Removed when this value is dropped.
@@ -147,7 +146,7 @@ struct Scratch {
 impl Scratch {
     /// Creates an empty folder. Removes what an earlier `drill` has left there.
     fn new(local: &Local) -> Result<Self> {
-        let failed = |error| Error::config(format!("create {}", local.dir().display())).because(error);
+        let failed = |error| Error::config(format!("cannot create {}", local.dir().display())).because(error);
         let dir = std::path::absolute(local.file("scratch")).map_err(failed)?;
         if dir.exists() {
             fs::remove_dir_all(&dir).map_err(failed)?;
@@ -167,7 +166,7 @@ impl Scratch {
             self.dir.join("state").display().to_string()
         );
         let mut config = config::parse("the configuration of a drill", &text, &Process)?;
-        let [scratch] = &mut config.pipelines[..] else { return Err(Error::bug("drill: one pipeline is expected")) };
+        let [scratch] = &mut config.pipelines[..] else { return Err(Error::bug("a drill needs exactly one pipeline")) };
         let none = std::mem::replace(&mut scratch.dst, Arc::clone(&scratch.src));
         scratch.src = Arc::clone(&pipeline.dst);
         let copying = copy(&config, &config.pipelines[0], false, Shared::new(&pipeline.name), stop);
@@ -182,7 +181,7 @@ impl Scratch {
     /// Starts an auth server on the scratch copy, and compares the cluster that it runs with the copy.
     async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
-        let Some(store) = &route.whole_source else { return Err(Error::bug("drill: no store of the copy is open")) };
+        let Some(store) = &route.whole_source else { return Err(Error::bug("cannot open the drill's scratch copy")) };
         let bodies = bodies(route.source.backend)?;
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
@@ -197,7 +196,7 @@ impl Scratch {
         }
         let running = cluster::read(&**store, &*bodies).await?;
         rehearsal.problems.extend(differences(&copy, &running));
-        rehearsal.warnings.extend(made(&copy, &running));
+        rehearsal.warnings.extend(created_authorities(&copy, &running));
         Ok(())
     }
 
@@ -205,7 +204,7 @@ impl Scratch {
     fn remove(&self) -> Result<()> {
         let folder = self.dir.parent().unwrap_or(&self.dir);
         fs::remove_dir_all(folder).map_err(|error| {
-            let what = format!("remove {}: it holds private keys; remove it by hand", folder.display());
+            let what = format!("cannot remove {}; remove it by hand, because it holds private keys", folder.display());
             Error::transient(what).because(error)
         })
     }
@@ -226,7 +225,7 @@ struct Server {
 
 impl Server {
     fn start(program: Program<'_>, dir: &Path, cluster: &str) -> Result<Self> {
-        let failed = |error: io::Error| Error::transient("start an auth server for the drill").because(error);
+        let failed = |error: io::Error| Error::transient("cannot start an auth server for the drill").because(error);
         let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).map_err(failed)?;
         let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
         fs::write(&file, settings(dir, &port.to_string(), cluster, program.license)).map_err(failed)?;
@@ -234,7 +233,7 @@ impl Server {
         let mut command = Command::new("sh");
         command.args(["-c", START, "sh"]).arg(program.teleport).args(["start", "-c"]).arg(&file);
         command.env_clear().envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        // Keep the SIGHUP of a closing terminal from the server: Teleport would restart itself.
+        // Use a separate process group. Otherwise a closing terminal sends SIGHUP, and Teleport restarts itself.
         command.process_group(0);
         command.stdin(Stdio::piped()).stdout(output.try_clone().map_err(failed)?).stderr(output);
         Ok(Self { process: command.spawn().map_err(failed)?, log })
@@ -243,7 +242,7 @@ impl Server {
     /// Waits until the server has written its heartbeat into the source of `route`. Returns the problem if it does not.
     async fn until_ready(&mut self, route: &Route) -> Option<String> {
         let begun = Instant::now();
-        let guard = route.guard(Arc::new(RealClock::default()))?;
+        let guard = route.guard()?;
         while begun.elapsed() < TIMEOUT {
             // An error means that the server has locked its database, so look again.
             if guard.source_servers().await.is_ok_and(|servers| !servers.is_empty()) {
@@ -317,7 +316,7 @@ fn unusable(contents: &Contents) -> Option<String> {
     })
 }
 
-/// Returns how the cluster that the server runs differs from that of the copy.
+/// Returns one sentence for each difference between the copy and the cluster that the server runs.
 fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     let mut all = Vec::new();
     if copy.cluster != running.cluster {
@@ -336,7 +335,7 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
 }
 
 /// Returns a warning about the authorities that the server created because the copy has none of their type.
-fn made(copy: &Contents, running: &Contents) -> Option<String> {
+fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
     let new = running.authorities.iter().filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
     (!kinds.is_empty()).then(|| {

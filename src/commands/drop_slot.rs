@@ -10,12 +10,13 @@ use crate::commands::control::{self, Request};
 use crate::commands::local::Local;
 use crate::commands::outcome::Dropped;
 use crate::commands::route::open;
-use crate::commands::shared::{is_journaled, leader};
+use crate::commands::shared::leader;
+use crate::commands::unchosen_readers;
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Result};
 use crate::model::{Finding, Level};
 
-/// Removes the slots and publications of the configured pipelines. `named` says that the user chose these pipelines.
+/// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
 ///
 /// # Errors
 /// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline reads
@@ -25,7 +26,7 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
     if slots.len() > 1 && !named {
         let names: Vec<_> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
         return Err(Error::config(format!(
-            "drop a slot: the configuration has several pipelines: {}; choose one with `-p`",
+            "cannot drop a slot: the configuration has several pipelines: {}; choose one with `-p`",
             names.join(", ")
         )));
     }
@@ -35,7 +36,8 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
         let name = &pipeline.name;
         let local = Local::new(&config.state_dir, name);
         if matches!(control::ask(&local, Request::Status, std::time::Duration::from_secs(2)).await, Ok(Some(_))) {
-            return Err(Error::config(format!("drop the slot of {name}: a process runs this pipeline; stop it first")));
+            let what = format!("cannot drop the slot of {name}: a process runs this pipeline; stop it first");
+            return Err(Error::config(what));
         }
     }
     for slot in slots {
@@ -43,8 +45,8 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
             continue;
         };
         // Open the source only: a destination that no longer exists is a good reason to drop a slot.
-        for Finding { level, what, mend } in open(config, pipeline, Side::Source)?.drop_slot().await? {
-            done.push(Dropped { name: pipeline.name.clone(), what, mend, stays: level == Level::Error });
+        for Finding { level, what, advice } in open(config, pipeline, Side::Source)?.drop_slot().await? {
+            done.push(Dropped { name: pipeline.name.clone(), what, advice, stays: level == Level::Error });
         }
     }
     Ok(done)
@@ -52,14 +54,13 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
 
 /// Fails if other pipelines still use the slot. Pipelines with the same source share its slot.
 fn refuse_shared(config: &Config, pipeline: &Pipeline) -> Result<()> {
-    let is_selected = |name: &String| config.pipelines.iter().any(|other| other.name == *name);
-    let others: Vec<&str> = pipeline.shares.iter().filter(|name| !is_selected(name)).map(String::as_str).collect();
-    if others.is_empty() || !is_journaled(pipeline) {
+    let others = unchosen_readers(config, pipeline);
+    if others.is_empty() {
         return Ok(());
     }
     let all: Vec<String> = pipeline.shares.iter().map(|name| format!("-p {name}")).collect();
     Err(Error::config(format!(
-        "drop the slot of {}: other pipelines also use it: {}; to drop it anyway, name them all: `{}`; to stop \
+        "cannot drop the slot of {}: other pipelines also use it: {}; to drop it anyway, name them all: `{}`; to stop \
          only this pipeline, remove it from the configuration",
         pipeline.name,
         others.join(", "),

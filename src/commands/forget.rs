@@ -7,9 +7,9 @@ use std::io;
 
 use crate::commands::local::Local;
 use crate::commands::owner::{self, Ownership};
-use crate::commands::promote::seal::{drop_slot, release, sink};
+use crate::commands::promote::seal::{drop_slot, release};
 use crate::commands::route::Route;
-use crate::commands::{replaced, shared, status};
+use crate::commands::{replaced, shared, status, unchosen_readers};
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Result};
 
@@ -36,13 +36,13 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     let mut objects = Vec::new();
     for pipeline in &config.object_pipelines {
         let (name, local) = (&pipeline.name, Local::new(&config.state_dir, &pipeline.name));
-        let runs = || Error::config(format!("forget {name}: a process runs this pipeline; stop it first"));
+        let runs = || Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
         objects.push((name, owner::acquire(&local)?.ok_or_else(runs)?, local));
     }
     let mut done = Vec::new();
     for Idle { pipeline, route, ownership, .. } in &all {
-        release(route, sink(route)?, ownership.owner()).await?;
-        done.push((pipeline.name.clone(), format!("its records are removed from {}", route.sink.describe())));
+        release(route, ownership.owner()).await?;
+        done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.describe())));
         let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
         let slot = drop_slot(config, pipeline, route).await;
@@ -60,11 +60,10 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
 /// Checks that a pipeline may be removed, and keeps other processes from running it.
 async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
     let (name, route) = (&pipeline.name, Route::open(config, pipeline)?);
-    let refused = |why: &str| Error::config(format!("forget {name}: {why}"));
+    let refused = |why: &str| Error::config(format!("cannot forget {name}: {why}"));
     route.refuse_other_sides()?;
-    let is_kept = |other: &&str| !config.pipelines.iter().any(|one| one.name == **other);
-    let others: Vec<&str> = pipeline.shares.iter().map(String::as_str).filter(is_kept).collect();
-    if shared::is_journaled(pipeline) && shared::leader(config, pipeline) == name && !others.is_empty() {
+    let others = unchosen_readers(config, pipeline);
+    if !others.is_empty() && shared::leader(config, pipeline) == name {
         let others = others.join(", ");
         return Err(refused(&format!(
             "its journal also belongs to {others}; to forget all of them, name each with `-p`"
@@ -73,18 +72,16 @@ async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
     if status::is_running(&route).await? {
         return Err(refused("a process runs this pipeline; stop it first"));
     }
-    let taken = || refused(&format!("another process runs a pipeline of this name; {}", route.local.taken()));
-    let ownership = owner::acquire(&route.local)?.ok_or_else(taken)?;
+    let ownership = owner::acquire_or_fail(&route.local, &format!("forget {name}"))?;
     let journal = route.local.lock_journal().map_err(|_| refused("a process writes its journal; stop it first"))?;
     Ok(Idle { pipeline, route, ownership, journal })
 }
 
-/// Removes a pipeline's folder. Keeps only the file with replaced items, which may be their only copy. Returns a
-/// sentence that says what is gone.
+/// Removes a pipeline's folder, except for `replaced.jsonl`, which may be the only copy of the items in it. Returns a
+/// sentence about what was removed.
 fn clear(local: &Local, has_journal: bool) -> Result<String> {
     let folder = local.dir();
-    let failed =
-        |error: io::Error| Error::config(format!("forget a pipeline: remove {}", folder.display())).because(error);
+    let failed = |error: io::Error| Error::config(format!("cannot remove {}", folder.display())).because(error);
     let mut kept = "";
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -97,7 +94,7 @@ fn clear(local: &Local, has_journal: bool) -> Result<String> {
         }
     }
     let journal = if has_journal { ", with its journal" } else { "" };
-    let removed = format!("its folder {} is removed{journal}", folder.display());
+    let removed = format!("removed its folder {}{journal}", folder.display());
     if !kept.is_empty() {
         return Ok(format!("{removed}, except {kept}: it may be the only copy of items that driftless has replaced"));
     }

@@ -14,8 +14,8 @@ use crate::engine::status::{Shared, State, Status};
 use crate::error::{Fault, Result};
 use crate::model::Assignment;
 
-/// LIMIT: pause after another process has claimed the stream. A process that was suspended learns within this time that
-/// it has lost its slices.
+/// LIMIT: pause after another process has claimed the stream. This process may have been suspended, and lost its
+/// partitions without noticing. The pause gives the consumer group time to report that.
 const AFTER_FENCE: Duration = Duration::from_secs(3);
 
 /// One stream's membership in the consumer group.
@@ -86,8 +86,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Warns if the group still assigns the slice to this process, although another process has claimed it. Then that
-    /// process is in another group, and the two would take the slice from each other forever.
+    /// Warns if the group still assigns the slice to this process, although another process has claimed it. The other
+    /// process must be in a different consumer group. The two would take the slice from each other forever.
     fn warn_of_another_group(&self) {
         if *self.assignment.borrow() == Assignment::Ours && !*self.stop.borrow() {
             tracing::warn!(
@@ -98,20 +98,20 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Leaves the consumer group, which stops all slices of this process. Otherwise the group would never reassign a
-    /// failed slice.
+    /// Leaves the consumer group, which stops the streams of all partitions that this process has. While this process
+    /// is a member, the group does not give a failed partition to another process.
     pub(super) async fn leave(self, has_failed: bool) {
         if has_failed {
             tracing::warn!(
                 stream = self.status.get().name,
-                "giving up all partitions of the topic, because this one failed"
+                "giving up all partitions of the topic, because one partition has failed"
             );
         }
         self.topic.leave().await;
     }
 
-    /// Sets the status of a stream that is not running. Keeps only the counters: another process may advance the
-    /// stream.
+    /// Sets the status of a stream that this process is not running. Resets all other fields except the name and the
+    /// counters, because they go stale when another process runs the stream.
     fn show(&self, state: State, reason: &str, is_elsewhere: bool) {
         self.status.forget_lag();
         let status = self.status.update(|status| {

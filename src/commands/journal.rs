@@ -15,16 +15,16 @@ use crate::commands::local::Local;
 use crate::commands::shared::{Log, has_journal_data, is_journaled, unread};
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Fault, Result};
-use crate::journal::past::Bound as Sought;
+use crate::journal::past::Bound as Resolved;
 use crate::journal::{
-    self, Cursor, Disk, Given, Keys, Note, Reader, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
+    self, Cursor, Disk, Fetched, Keys, Note, Reader, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
 };
 use crate::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;
 
-/// LIMIT: how long a running process may take to answer.
+/// LIMIT: how long to wait for an answer on a control socket, when checking whether a process uses a journal.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The contents of a journal.
@@ -39,17 +39,17 @@ pub struct Listing {
     pub segments: Vec<SegmentInfo>,
     /// The registered readers, each with the number of bytes that the journal keeps for it.
     pub readers: Vec<(Cursor, u64)>,
-    /// The complete snapshots, the oldest first, or the reason why they are unknown.
+    /// The complete snapshots, the oldest first. An error if they could not be read.
     pub snapshots: Result<Vec<Snapshot>>,
 }
 
 impl Listing {
-    /// Returns the readers that belong to no pipeline any more. A reader belongs to a pipeline if it has the name of
-    /// the pipeline, or of its replay or restore.
-    pub fn left(&self) -> impl Iterator<Item = &Cursor> {
+    /// Returns the readers that belong to no pipeline any more. The readers of a pipeline are named `<pipeline>`,
+    /// `<pipeline>-replay` and `<pipeline>-restore`.
+    pub fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
         let follows = |name: &str| {
-            let rest = self.pipelines.iter().filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
-            rest.into_iter().any(|rest| matches!(rest, "" | "-replay" | "-restore"))
+            let mut rest = self.pipelines.iter().filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
+            rest.any(|rest| matches!(rest, "" | "-replay" | "-restore"))
         };
         self.readers.iter().map(|(reader, _)| reader).filter(move |reader| !follows(&reader.name))
     }
@@ -93,11 +93,11 @@ impl Bound {
     ///
     /// # Errors
     /// Config, if the position names no partition, and the journal has several or none yet.
-    pub(super) fn sought(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Sought> {
+    pub(super) fn resolve(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Resolved> {
         Ok(match self {
-            Self::Time(time) => Sought::Time(*time),
-            Self::Position(Some(partition), position) => Sought::Position(partition.clone(), position.clone()),
-            Self::Position(None, position) => Sought::Position(only(disk, keys)?, position.clone()),
+            Self::Time(time) => Resolved::Time(*time),
+            Self::Position(Some(partition), position) => Resolved::Position(partition.clone(), position.clone()),
+            Self::Position(None, position) => Resolved::Position(only_partition(disk, keys)?, position.clone()),
         })
     }
 }
@@ -123,15 +123,12 @@ impl std::str::FromStr for Bound {
         if let Ok(time) = text.parse::<jiff::Timestamp>() {
             return Ok(Self::Time(time.as_microsecond()));
         }
-        let (partition, position) = match text.rfind('@') {
-            Some(at) => text.split_at(at),
-            None => ("", text),
-        };
+        let (partition, position) = text.split_at(text.rfind('@').unwrap_or(0));
         // `status` writes a space between partition and position.
         let partition = partition.trim_end();
         let position = position.parse().map_err(|_| {
             Error::config(format!(
-                "read {text:?}: it is neither a time such as 2026-04-01T12:10:30Z nor a position such as @42"
+                "cannot read {text:?}: it is neither a time such as 2026-04-01T12:10:30Z nor a position such as @42"
             ))
         })?;
         Ok(Self::Position((!partition.is_empty()).then(|| PartitionId::new(partition)), position))
@@ -151,7 +148,7 @@ pub struct Range {
 pub enum Entry<'a> {
     /// A change, or an item of a snapshot.
     Change(Change<'a>),
-    /// An event that readers must know, such as a gap.
+    /// An event in the journal that is not a change, such as a gap or the start of a snapshot.
     Note(&'a Note),
 }
 
@@ -214,7 +211,7 @@ pub fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
 pub async fn warn_of_unread(config: &Config) {
     for log in unread(config) {
         let local = Local::new(&config.state_dir, &log.name);
-        // If a process answers, it uses the journal: its configuration has the same `state_dir`.
+        // If a process answers, another configuration with the same `state_dir` uses this journal.
         if matches!(control::ask(&local, Request::Status, TIMEOUT).await, Ok(None)) {
             tracing::warn!(journal = log.name, "{}", advice(&log.folder.display().to_string()));
         }
@@ -283,18 +280,18 @@ pub fn verify(log: &Log) -> Result<Checked> {
 pub fn show(log: &Log, range: &Range, take: &mut dyn FnMut(Entry<'_>) -> Result<bool>) -> Result<()> {
     let (disk, keys) = (&log.disk, &log.keys);
     let through = Reader::settled(&**disk);
-    let sought = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.sought(disk, keys)).transpose();
-    let mut window = Window { from: sought(&range.from)?, until: sought(&range.until)?, latest: 0 };
+    let resolve = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.resolve(disk, keys)).transpose();
+    let mut window = Window { from: resolve(&range.from)?, until: resolve(&range.until)?, latest: 0 };
     let mut reader = window.begin(disk, keys)?;
     loop {
         let mut batch = Batch::unpooled();
-        let goes_on = match reader.next(&mut batch, FILL, through)? {
-            Given::Run => changes(&batch, None, &mut window, take)?,
-            Given::Page(snapshot) => changes(&batch, Some(snapshot), &mut window, take)?,
-            Given::Note(note) => !window.shows(&note) || take(Entry::Note(&note))?,
-            Given::End | Given::Torn(_) => false,
+        let should_continue = match reader.next(&mut batch, FILL, through)? {
+            Fetched::Run => changes(&batch, None, &mut window, take)?,
+            Fetched::Page(snapshot) => changes(&batch, Some(snapshot), &mut window, take)?,
+            Fetched::Note(note) => !window.shows(&note) || take(Entry::Note(&note))?,
+            Fetched::End | Fetched::Torn(_) => false,
         };
-        if !goes_on {
+        if !should_continue {
             return Ok(());
         }
     }
@@ -317,7 +314,7 @@ fn changes(
                 return Ok(false);
             }
             window.latest = window.latest.max(row.at);
-            if matches!(window.from, Some(Sought::Position(..)))
+            if matches!(window.from, Some(Resolved::Position(..)))
                 && !is_after(window.from.as_ref(), &batch.partition, &position)
             {
                 continue;
@@ -346,28 +343,29 @@ fn changes(
 
 /// Returns whether a change of `partition` at the position `at` lies after a bound. Always false if the bound is a
 /// time.
-fn is_after(bound: Option<&Sought>, partition: &PartitionId, at: &Position) -> bool {
-    matches!(bound, Some(Sought::Position(own, position)) if own == partition && at > position)
+fn is_after(bound: Option<&Resolved>, partition: &PartitionId, at: &Position) -> bool {
+    matches!(bound, Some(Resolved::Position(own, position)) if own == partition && at > position)
 }
 
 /// Returns the only partition of a journal. Fails if the journal has several, or none yet.
-fn only(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
+fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
     let reached = journal::reached(disk, keys)?;
     let mut all = reached.iter().map(|(partition, _)| partition).filter(|partition| !partition.is_engine());
     match (all.next(), all.next()) {
         (Some(partition), None) => Ok(partition.clone()),
-        (None, _) => Err(Error::config("find a position in the journal: the journal is still empty")),
+        (None, _) => Err(Error::config("cannot find the position: the journal is still empty")),
         _ => Err(Error::config(format!(
-            "find a position in the journal: it has several partitions, so write `partition@…`; it ends at {reached}"
+            "cannot find the position: the journal has several partitions, so write `partition@…`; it ends at {reached}"
         ))),
     }
 }
 
-/// The range to show.
+/// The range that `journal show` prints, with both bounds resolved.
 struct Window {
-    from: Option<Sought>,
-    until: Option<Sought>,
-    /// The latest commit time so far. It decides whether snapshot items, and notes without a time, are in the range.
+    from: Option<Resolved>,
+    until: Option<Resolved>,
+    /// The latest commit time read so far. Snapshot items and notes without a time of their own are compared with the
+    /// range by this time.
     latest: Micros,
 }
 
@@ -375,22 +373,22 @@ impl Window {
     fn begin(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Reader> {
         let (disk, keys) = (Arc::clone(disk), keys.clone());
         match &self.from {
-            Some(Sought::Position(partition, position)) => Reader::at_position(disk, keys, partition, position),
-            Some(Sought::Time(time)) => match Reader::at_time(Arc::clone(&disk), keys.clone(), *time) {
+            Some(Resolved::Position(partition, position)) => Reader::at_position(disk, keys, partition, position),
+            Some(Resolved::Time(time)) => match Reader::at_time(Arc::clone(&disk), keys.clone(), *time) {
                 Err(error) if error.fault() == Fault::PositionLost => {
                     tracing::warn!("the journal may begin after `--from`; showing it from its beginning");
                     Reader::at_beginning(disk, keys)
                 }
                 other => other,
             },
-            None | Some(Sought::End) => Reader::at_beginning(disk, keys),
+            None | Some(Resolved::End) => Reader::at_beginning(disk, keys),
         }
     }
 
     /// Returns whether the time `at` lies in the range. An unknown time (0) always does.
     fn spans(&self, at: Micros) -> bool {
-        let early = matches!(self.from, Some(Sought::Time(from)) if at < from);
-        let late = matches!(self.until, Some(Sought::Time(until)) if at > until);
+        let early = matches!(self.from, Some(Resolved::Time(from)) if at < from);
+        let late = matches!(self.until, Some(Resolved::Time(until)) if at > until);
         at == 0 || (!early && !late)
     }
 
@@ -402,8 +400,9 @@ impl Window {
     }
 }
 
-/// Returns the parts of a note: its name, its time (0 if it has none), its snapshot, a sentence, and positions.
-pub fn told(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
+/// Returns the fields of a note for printing: type name, time (0 if none), snapshot number, reason for a gap, and
+/// positions.
+pub fn note_parts(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
     match note {
         Note::Gap { at, why, lost } => ("gap", *at, None, why, lost),
         Note::Forgot(places) => ("forgot", 0, None, "", places),
@@ -429,7 +428,7 @@ mod tests {
             readers: ["state", "audit-replay", "state-restore", "state-2", "old"].map(reader).into(),
             snapshots: Ok(Vec::new()),
         };
-        let left: Vec<&str> = listing.left().map(|reader| reader.name.as_str()).collect();
+        let left: Vec<&str> = listing.orphaned_readers().map(|reader| reader.name.as_str()).collect();
         assert_eq!(left, ["state-2", "old"]);
     }
 

@@ -13,16 +13,16 @@ use rustix::fs::Access;
 use crate::error::{Error, Fault, Result, is_full};
 use crate::model::Micros;
 
-/// Name of the file that says why the stream's last process ended by itself.
+/// Name of the file with the error that ended the stream's last process.
 const ENDED: &str = "ended";
 
 /// Name of the file with the time up to which the copy is complete.
 const COMPLETE: &str = "complete";
 
-/// Name of the file that says how the copy differed in the last comparison.
+/// Name of the file that describes the differences that the last `verify` found.
 const DIFFERED: &str = "differed";
 
-/// Name of the file that names source and destination. It is written when both have accepted the stream.
+/// Name of the file that records the source and the destination. driftless writes it once it has connected to both.
 const SIDES: &str = "met";
 
 /// Name of the file that records the last object that a listing has processed.
@@ -62,11 +62,11 @@ impl Local {
     }
 
     fn refused(&self, why: std::io::ErrorKind) -> Error {
-        refused(format!("create {}: {why}; choose another `state_dir`", self.0.display()), why)
+        refused(format!("cannot create {}: {why}; choose another `state_dir`", self.0.display()), why)
     }
 
-    /// Returns a text that tells the operator what to do while another process holds this directory.
-    pub fn taken(&self) -> String {
+    /// Returns the end of a message about another process that holds this directory: its path, and what to do.
+    pub fn lock_advice(&self) -> String {
         let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
         format!(
             "it uses {}; stop that process, or set another `name` or `state_dir` if it runs another configuration",
@@ -92,13 +92,13 @@ impl Local {
         }
     }
 
-    /// Saves the reason why the stream's process ended by itself. A process that starts saves an empty text.
+    /// Saves the error that ended the stream's process. When a process starts, it saves an empty text.
     pub fn save_end_reason(&self, why: &str) {
         self.write(ENDED, why);
     }
 
     /// Returns the text that [`Local::save_end_reason`] saved last. Empty if there is none.
-    pub fn end(&self) -> String {
+    pub fn end_reason(&self) -> String {
         std::fs::read_to_string(self.file(ENDED)).unwrap_or_default()
     }
 
@@ -141,7 +141,8 @@ impl Local {
         std::fs::read_to_string(self.file(CURSOR)).unwrap_or_default()
     }
 
-    /// Saves the names of both sides after they have accepted the stream; see [`crate::commands::route::Route::sides`].
+    /// Saves the names of both sides once driftless has connected to them; see
+    /// [`crate::commands::route::Route::sides`].
     pub fn save_sides(&self, sides: &str) {
         self.write(SIDES, sides);
     }
@@ -174,7 +175,7 @@ impl Local {
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         options.open(&path).map_err(|error| {
             let why = error.kind();
-            refused(format!("open {}: {why}; choose another `state_dir`", path.display()), why)
+            refused(format!("cannot open {}: {why}; choose another `state_dir`", path.display()), why)
         })
     }
 }

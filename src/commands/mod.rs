@@ -45,6 +45,22 @@ pub mod verify;
 pub mod view;
 mod work;
 
+use crate::config::{Config, Pipeline};
+use crate::engine::clock::{Clock as _, RealClock};
+use crate::model::Micros;
+
+/// Returns the current time, by the clock of this machine.
+pub fn wall_clock() -> Micros {
+    RealClock::default().wall()
+}
+
+/// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
+fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str> {
+    let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
+    let readers = if shared::is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
+    readers.iter().map(String::as_str).filter(is_unchosen).collect()
+}
+
 /// Waits until the process is told to stop, or until the sender is gone.
 async fn stopping(stop: &mut tokio::sync::watch::Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);

@@ -2,7 +2,7 @@
 //!
 //! Each of the two streams would take the other's writes for new changes, so rows would loop forever. A pipeline
 //! refuses to start while the opposite stream runs. But both may start at the same time after an outage. So one of the
-//! two keeps looking for the other while it runs. Invariant: of two running streams, only one ends.
+//! two keeps looking for the other while it runs. Invariant: if both streams run, only one of them stops.
 
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ pub async fn refuse(route: &Route, place: &str) -> Result<()> {
     match route.source.inbound_stream(place).await? {
         None => Ok(()),
         Some(stream) => Err(Error::config(format!(
-            "open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would loop \
-             forever; are `src` and `dst` swapped? If not, stop that `run` first, then start this pipeline",
+            "cannot open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would \
+             loop forever; are `src` and `dst` swapped? If not, stop that `run` first, then start this pipeline",
             route.stream
         ))),
     }
 }
 
-/// Returns the identity of the destination if this pipeline has to look for the opposite stream. Of two opposite
-/// streams, the one whose source has the greater identity looks.
-async fn looks_for(route: &Route) -> Result<Option<String>> {
+/// Returns the destination's identity if this pipeline must watch for the opposite stream, which copies from its
+/// destination into its source. Of the two streams, only the one whose source identity sorts last watches.
+async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
     if route.source.backend != route.sink.backend || !route.source.can_find_inbound_stream() {
         return Ok(None);
     }
@@ -40,11 +40,11 @@ async fn looks_for(route: &Route) -> Result<Option<String>> {
     Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
 }
 
-/// Waits until the opposite stream runs, and returns the error that names it. If a side does not answer, asks again.
-/// Never returns if this pipeline does not have to look.
+/// Waits until the opposite stream runs, and returns an error that names it. Retries if a side does not answer. Never
+/// returns if this pipeline need not watch; see [`identity_to_watch`].
 async fn wait_for_opposite(route: &Route) -> Error {
     let place = loop {
-        match looks_for(route).await {
+        match identity_to_watch(route).await {
             Ok(Some(place)) => break place,
             Ok(None) => std::future::pending().await,
             Err(_) => tokio::time::sleep(EVERY).await,

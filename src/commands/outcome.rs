@@ -10,7 +10,7 @@ use crate::model::Level;
 pub struct Copied {
     /// Stream name.
     pub name: String,
-    /// Items of this source that the copy has now.
+    /// Number of the source's items that the copy has now.
     pub items: u64,
     /// How many of `items` were written. The destination already had the others.
     pub written: u64,
@@ -51,9 +51,9 @@ pub struct Verified {
     pub repaired: u64,
     /// Items of the source that the copy leaves out because the destination cannot hold them.
     pub left_out: u64,
-    /// Data that a comparison of rows cannot see, with one sentence for each kind of data.
+    /// One sentence for each kind of data that `verify` did not compare row by row.
     pub unseen: Vec<String>,
-    /// The source's position up to which the result holds.
+    /// The position of the source up to which both sides were compared.
     pub head: String,
     /// Duration of the comparison in seconds.
     pub seconds: f64,
@@ -71,7 +71,8 @@ pub struct CheckResult {
     /// What was found, in one sentence.
     pub what: String,
     /// How to fix it: a statement to run or a key to change; empty if there is no advice.
-    pub mend: String,
+    #[serde(rename = "mend")]
+    pub advice: String,
 }
 
 /// What `check --print-iam` prints for one side.
@@ -94,8 +95,9 @@ pub struct Dropped {
     /// What was done, in one sentence.
     pub what: String,
     /// The statement that an administrator has to run, if `manage` forbids driftless to run it. Empty otherwise.
-    pub mend: String,
-    /// Whether the slot still exists. If so, the server keeps its log for the slot.
+    #[serde(rename = "mend")]
+    pub advice: String,
+    /// Whether the slot still exists. If so, the server still retains WAL for it.
     pub stays: bool,
 }
 
@@ -150,6 +152,7 @@ pub struct Restored {
     pub last: Option<String>,
     /// The position of the source up to which its changes were restored, per partition.
     pub place: String,
-    /// Whether the journal has later changes. If not, the last changes before `at` may be missing.
+    /// Whether the journal has changes after `at`. If not, it may have stopped before `at`, and the restored state may
+    /// lack the last changes.
     pub later: bool,
 }

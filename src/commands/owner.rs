@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::commands::local::Local;
 use crate::error::{Error, Result};
-use crate::model::Owner;
+use crate::model::{Claim, LaneRecord, Owner, StreamId, StreamRecord};
 
 /// The right to act as the owner of a stream. It ends when this value is dropped.
 #[derive(Debug)]
@@ -39,32 +39,48 @@ pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
     local.make()?;
     let mut lock = local.open("owner")?;
     let path = local.file("owner");
-    let failed = |error: &std::io::Error| {
-        Error::config(format!("lock {}: {}; choose another `state_dir`", path.display(), error.kind()))
+    let failed = |error: std::io::Error| {
+        Error::config(format!("cannot lock {}: {}; choose another `state_dir`", path.display(), error.kind()))
     };
     match lock.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Ok(None),
-        Err(TryLockError::Error(error)) => return Err(failed(&error)),
+        Err(TryLockError::Error(error)) => return Err(failed(error)),
     }
     let mut text = String::new();
     // LIMIT: a UUID and a newline; anything longer is not an owner's id.
-    (&mut lock).take(64).read_to_string(&mut text).map_err(|error| failed(&error))?;
+    (&mut lock).take(64).read_to_string(&mut text).map_err(failed)?;
     let id = match text.trim() {
         // No process has written an id yet: the file is new, or the process that created it crashed first.
         "" => {
             let id = Uuid::new_v4();
-            lock.rewind()
-                .and_then(|()| writeln!(lock, "{id}"))
-                .and_then(|()| lock.sync_all())
-                .map_err(|e| failed(&e))?;
+            lock.rewind().and_then(|()| writeln!(lock, "{id}")).and_then(|()| lock.sync_all()).map_err(failed)?;
             id
         }
         text => text.parse().map_err(|_| {
-            Error::config(format!("read {}: it does not hold an owner's id; delete it and start again", path.display()))
+            let file = path.display();
+            Error::config(format!("cannot read {file}: it does not hold an owner's id; delete it and start again"))
         })?,
     };
     Ok(Some(Ownership { owner: named(id), _lock: lock }))
+}
+
+/// Makes this process the owner of the directory `local`. `attempt` names the operation, for the error.
+///
+/// # Errors
+/// Config, if another process of this machine is the owner, or if the directory cannot be used.
+pub fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
+    let why = || format!("another process of this machine runs a pipeline of this name; {}", local.lock_advice());
+    acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
+}
+
+/// Returns one claim for each lane of `record`. With these claims, `owner` takes the stream over.
+pub(super) fn claims(stream: &StreamId, record: &StreamRecord, owner: &Owner) -> Vec<Claim> {
+    let claim = |(lane, known): (u16, &LaneRecord)| {
+        let (stream, owner, scope) = (stream.clone(), owner.clone(), record.scope.clone());
+        Claim { stream, lane, owner, scope, seen_epoch: Some(known.epoch), seen_commit: None, foreign: record.foreign }
+    };
+    (0..).zip(&record.lanes).map(claim).collect()
 }
 
 /// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an

@@ -1,5 +1,5 @@
-//! Finds problems that only a comparison of both sides shows: clocks that differ, text that one side refuses, views
-//! that one side lacks.
+//! Finds problems that show only when both sides are compared: clock skew, incompatible text encodings, and database
+//! objects such as views that the destination lacks.
 
 use std::time::Duration;
 
@@ -15,15 +15,9 @@ const AGAIN: Duration = Duration::from_secs(3600);
 
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
-pub async fn concerns(route: &Route) -> Vec<(&'static str, Finding)> {
-    match tokio::time::timeout(TIMEOUT, compared(route)).await {
-        Ok(Ok(found)) => found,
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "the two sides could not be compared");
-            Vec::new()
-        }
-        Err(_) => Vec::new(),
-    }
+pub async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
+    let Ok(found) = tokio::time::timeout(TIMEOUT, compared(route)).await else { return Vec::new() };
+    found.inspect_err(|error| tracing::debug!(%error, "cannot compare the two sides")).unwrap_or_default()
 }
 
 async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
@@ -32,21 +26,21 @@ async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
         None => Vec::new(),
     };
     let (source, sink) = tokio::try_join!(route.source.facts(&tables), route.sink.facts(&tables))?;
-    Ok(facts::concerns(&source, &sink))
+    Ok(facts::warnings(&source, &sink))
 }
 
 /// Logs the warnings that are not in `logged` yet. Returns all warnings that were logged so far.
 pub async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
-    for (side, finding) in concerns(route).await {
+    for (side, finding) in warnings(route).await {
         if !logged.contains(&finding) {
-            tracing::warn!(stream = %route.stream, side, "{}: {}", finding.what, finding.mend);
+            tracing::warn!(stream = %route.stream, side, "{}: {}", finding.what, finding.advice);
             logged.push(finding);
         }
     }
     logged
 }
 
-/// Runs `pipeline`, and logs the warnings of [`concerns`] until it ends.
+/// Runs `pipeline`, and logs the results of [`warnings`] until it ends.
 pub async fn with_warnings<T>(route: &Route, pipeline: impl Future<Output = T>) -> T {
     let watch = async {
         route.warn_of_unseen().await;

@@ -23,12 +23,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Wraps a source that another process follows, and asks that process for the head if necessary.
 pub(super) struct RemoteHead {
-    /// The same source, as this process opened it.
+    /// The wrapped source, opened by this process.
     pub(super) inner: Arc<dyn Source>,
     /// Local state of the process that follows the source, with its control socket.
     pub(super) local: Local,
-    /// The copy's frontier. After a gap, `inner` may report a head with partitions that the frontier lacks. Then only
-    /// the running process knows the right head.
+    /// The checkpoint that all lanes of the copy have passed. After a gap, the head of `inner` may contain partitions
+    /// that this checkpoint lacks. Then only the running process knows the right head.
     pub(super) frontier: Checkpoint,
 }
 
@@ -56,7 +56,7 @@ impl Source for RemoteHead {
                 return Ok(head);
             }
             match ask(&self.local).await? {
-                Some(answer) => read(&answer),
+                Some(answer) => from_json(&answer),
                 None => Ok(head),
             }
         })
@@ -82,24 +82,24 @@ impl Source for RemoteHead {
         self.inner.tail(from, pool)
     }
 
-    fn concern(&self) -> Option<String> {
-        self.inner.concern()
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
     }
 
-    fn strained(&self) -> bool {
-        self.inner.strained()
+    fn is_near_limit(&self) -> bool {
+        self.inner.is_near_limit()
     }
 }
 
 /// Converts a head to JSON for the control socket. Leaves out closed partitions: a copy that has the changes of a child
 /// partition also has those of its parent.
-pub(super) fn written(head: &Checkpoint) -> Value {
+pub(super) fn to_json(head: &Checkpoint) -> Value {
     let open = head.iter().filter(|(_, at)| **at != Position::End);
     Value::Object(open.map(|(partition, at)| (partition.to_string(), at.to_string().into())).collect())
 }
 
-fn read(answer: &Value) -> Result<Checkpoint> {
-    let other = "ask the running process for its newest position: it runs another version of driftless; restart it";
+fn from_json(answer: &Value) -> Result<Checkpoint> {
+    let other = "cannot ask the running process for the head: it runs another version of driftless; restart it";
     let broken = || Error::corrupt(other);
     let all: &Map<String, Value> = answer.as_object().ok_or_else(broken)?;
     let place = |(partition, at): (&String, &Value)| {
@@ -128,7 +128,7 @@ mod tests {
             stream.write_all(b"{\"ok\":{\"a\":\"@1\"}}\n").await.unwrap();
         });
         let answer = ask(&local).await.unwrap().unwrap();
-        assert_eq!(read(&answer).unwrap().iter().count(), 1);
+        assert_eq!(from_json(&answer).unwrap().iter().count(), 1);
         serving.await.unwrap();
         assert_eq!(ask(&local).await.unwrap(), None);
     }
@@ -139,9 +139,9 @@ mod tests {
         let head: Checkpoint = all.into_iter().map(|(name, at)| (PartitionId::new(name), at)).collect();
         let mut whole = head.clone();
         whole.advance(&PartitionId::new("c"), &Position::End);
-        assert_eq!(read(&written(&whole)).unwrap(), head);
+        assert_eq!(from_json(&to_json(&whole)).unwrap(), head);
         for broken in ["null", "{\"a\": 1}", "{\"a\": \"x\"}"] {
-            assert!(read(&serde_json::from_str(broken).unwrap()).is_err());
+            assert!(from_json(&serde_json::from_str(broken).unwrap()).is_err());
         }
     }
 }

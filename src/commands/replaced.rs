@@ -31,7 +31,7 @@ pub struct Replaced {
 }
 
 impl Replaced {
-    /// Creates no file before the first item. `bodies` reads the items of the destination.
+    /// Returns a writer that creates its file when the first item arrives. `bodies` decodes the destination's items.
     pub fn new(local: &Local, bodies: Arc<dyn Bodies>) -> Self {
         Self { local: local.clone(), bodies, file: Mutex::default() }
     }
@@ -50,7 +50,7 @@ impl Keep for Replaced {
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.local.file(FILE);
         let failed = |error: std::io::Error| {
-            Error::transient(format!("save replaced items in {}", path.display())).because(error)
+            Error::transient(format!("cannot save replaced items in {}", path.display())).because(error)
         };
         if file.is_none() {
             tracing::warn!(

@@ -9,21 +9,21 @@ use tokio::sync::watch;
 
 use crate::commands::journal::{Bound, time};
 use crate::commands::outcome::{PlannedChanges, Replayed};
-use crate::commands::past::{Coverage, Work, reach, seek, speed};
+use crate::commands::past::{Coverage, PastRun, seek, speed, time_range};
 use crate::commands::route::Route;
 use crate::commands::view::positions;
 use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
 use crate::filter::classes;
-use crate::journal::past::{Bound as Sought, Nothing, Past, Place, Speed, Survey, place, survey};
+use crate::journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
 use crate::journal::{Disk, Keys, Reader};
 use crate::model::{Batch, Layout, Op, Row, family};
 use crate::pool::Pool;
 
 /// What to replay.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct ReplayOptions {
     /// Where to start: after everything that was committed up to a time, or after a position.
     pub from: Bound,
     /// Where to end; if missing, at the current end of the journal.
@@ -34,7 +34,7 @@ pub struct Wanted {
     pub force: bool,
 }
 
-impl Wanted {
+impl ReplayOptions {
     fn request(&self) -> String {
         match &self.until {
             Some(until) => format!("replay --from {} --until {until}", self.from),
@@ -46,23 +46,21 @@ impl Wanted {
 /// Runs a replay. Returns `None` if told to stop before the end. The same replay then continues where it stopped.
 ///
 /// # Errors
-/// Config, if the range cannot be replayed, or if the destination must not get it. Corrupt, if the journal is damaged,
+/// Config, if the range cannot be replayed, or if the destination is refused. Corrupt, if the journal is damaged,
 /// or if a change does not find its row. PositionLost, if the journal has a gap.
 pub async fn replay(
     config: &Config,
     pipeline: &Pipeline,
-    wanted: &Wanted,
+    options: &ReplayOptions,
     status: Shared,
     stop: watch::Receiver<bool>,
 ) -> Result<Option<Replayed>> {
-    let speed = wanted.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
-    let work = Work::new(config, pipeline, "replay", wanted.force)?;
-    let request = wanted.request();
-    let known = work.unfinished(&request).await?;
-    let begins = known.is_none();
-    let covers = match known {
-        Some(covers) => covers,
-        None => find(&work, wanted, request).await?,
+    let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
+    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let request = options.request();
+    let (covers, begins) = match work.unfinished(&request).await? {
+        Some(covers) => (covers, false),
+        None => (find(&work, options, request).await?, true),
     };
     let (found, past, route) = open(&work, &covers, speed).await?;
     work.admit(&route, &covers, begins).await?;
@@ -74,33 +72,37 @@ pub async fn replay(
 ///
 /// # Errors
 /// Those of [`replay`].
-pub async fn dry_run(config: &Config, pipeline: &Pipeline, wanted: &Wanted) -> Result<(Replayed, Vec<PlannedChanges>)> {
-    let work = Work::new(config, pipeline, "replay", wanted.force)?;
-    let covers = find(&work, wanted, wanted.request()).await?;
+pub async fn dry_run(
+    config: &Config,
+    pipeline: &Pipeline,
+    options: &ReplayOptions,
+) -> Result<(Replayed, Vec<PlannedChanges>)> {
+    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let covers = find(&work, options, options.request()).await?;
     let (found, past, route) = open(&work, &covers, Speed::Max).await?;
-    let source = route.source.source.as_ref().ok_or_else(|| Error::bug("replay: no source"))?;
+    let source = route.source.source.as_ref().ok_or_else(|| Error::bug("cannot replay: no source is open"))?;
     let pool = Pool::for_memory(config.memory_of_one());
     let mut tail = source.tail(&covers.begin, &pool).await?;
-    let mut sorts = Vec::new();
+    let mut planned = Vec::new();
     let done = past.done();
     while !*done.borrow() {
         let batch = tail.next().await?;
-        count(&batch, route.source.layout, &mut sorts);
+        count(&batch, route.source.layout, &mut planned);
         let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
         tail.release(&upto).await?;
     }
-    sorts.sort_by(|a, b| a.what.cmp(&b.what));
-    Ok((replayed(pipeline, &covers, &found), sorts))
+    planned.sort_by(|a, b| a.what.cmp(&b.what));
+    Ok((replayed(pipeline, &covers, &found), planned))
 }
 
-fn count(batch: &Batch, layout: Layout, sorts: &mut Vec<PlannedChanges>) {
+fn count(batch: &Batch, layout: Layout, planned: &mut Vec<PlannedChanges>) {
     for row in batch.rows().filter(|row| !row.is_left_out()) {
-        let what = sort(row, layout);
-        let index = sorts.iter().position(|known| known.what == what).unwrap_or_else(|| {
-            sorts.push(PlannedChanges { what: what.into_owned(), ..PlannedChanges::default() });
-            sorts.len() - 1
+        let what = category(row, layout);
+        let index = planned.iter().position(|known| known.what == what).unwrap_or_else(|| {
+            planned.push(PlannedChanges { what: what.into_owned(), ..PlannedChanges::default() });
+            planned.len() - 1
         });
-        let counts = &mut sorts[index];
+        let counts = &mut planned[index];
         match row.op {
             Op::Put => counts.puts += 1,
             Op::Patch => counts.patches += 1,
@@ -111,7 +113,7 @@ fn count(batch: &Batch, layout: Layout, sorts: &mut Vec<PlannedChanges>) {
 }
 
 /// Returns the table or class under which a change is counted. The name holds nothing secret.
-fn sort(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
+fn category(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
     if layout == Layout::Raw {
         return row.table.name.trim_start_matches('!').into();
     }
@@ -134,26 +136,26 @@ fn replayed(pipeline: &Pipeline, covers: &Coverage, found: &Survey) -> Replayed 
 }
 
 /// Reads the range once to check it, and opens a route from the journal to the destination.
-async fn open(work: &Work<'_>, covers: &Coverage, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
+async fn open(work: &PastRun<'_>, covers: &Coverage, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
     let span = work.span(covers);
     let past = Past::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
-    let route = work.route(Arc::clone(&past), Arc::new(Nothing), &found.tables, covers)?;
+    let route = work.route(Arc::clone(&past), Arc::new(EmptyStore), &found.tables, covers)?;
     Ok((found, past, route))
 }
 
 /// Finds the start and the end of the replay in the journal as it is now.
-async fn find(work: &Work<'_>, wanted: &Wanted, request: String) -> Result<Coverage> {
-    let (from, until) = (wanted.from.clone(), wanted.until.clone());
+async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<Coverage> {
+    let (from, until) = (options.from.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
-        let begin = reached(disk, keys, &from, through)?;
+        let begin = locate(disk, keys, &from, through)?;
         let end = match until {
-            Some(until) => reached(disk, keys, &until, through)?,
-            None => place(disk, keys, &Sought::End, through)?,
+            Some(until) => locate(disk, keys, &until, through)?,
+            None => find_point(disk, keys, &Resolved::End, through)?,
         };
         if !end.at.covers(&begin.at) {
-            return Err(Error::config("find what to replay: `--until` is before `--from`"));
+            return Err(Error::config("`--until` is before `--from`"));
         }
         Ok((begin, end.at))
     });
@@ -163,13 +165,13 @@ async fn find(work: &Work<'_>, wanted: &Wanted, request: String) -> Result<Cover
 }
 
 /// Finds a time or position in the journal. Fails if the journal does not hold it.
-fn reached(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<Place> {
+fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
     if let Some(found) = seek(bound, disk, keys, through)? {
         return Ok(found);
     }
-    let (made, latest) = reach(disk)?;
+    let (made, latest) = time_range(disk)?;
     let (made, latest) = (time(made).unwrap_or_default(), time(latest).unwrap_or_default());
-    Err(Error::config(format!("find {bound}: the journal holds only changes from {made} to {latest}")))
+    Err(Error::config(format!("cannot find {bound}: the journal holds only changes from {made} to {latest}")))
 }
 
 #[cfg(test)]
@@ -188,9 +190,9 @@ mod tests {
         batch.push(Op::Delete, false, table, b"/tokens/planted", b"", 0);
         // What remains of a change that a filter left out.
         batch.push(Op::Delete, true, table, b"", b"", 0);
-        let mut sorts = Vec::new();
-        count(&batch, Layout::Teleport, &mut sorts);
-        let told: Vec<_> = sorts.iter().map(|sort| (sort.what.as_str(), sort.puts, sort.deletes)).collect();
+        let mut planned = Vec::new();
+        count(&batch, Layout::Teleport, &mut planned);
+        let told: Vec<_> = planned.iter().map(|sort| (sort.what.as_str(), sort.puts, sort.deletes)).collect();
         assert_eq!(told, [("tokens", 1, 1), ("/unknown/", 1, 0), ("other", 2, 0)]);
     }
 }

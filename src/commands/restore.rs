@@ -9,12 +9,12 @@ use tokio::sync::watch;
 
 use crate::commands::journal::{Bound, time};
 use crate::commands::outcome::Restored;
-use crate::commands::past::{Coverage, Work, seek};
+use crate::commands::past::{Coverage, PastRun, seek};
 use crate::commands::view::positions;
 use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
-use crate::journal::past::{Pages, Past, Place, Speed, base, survey};
+use crate::journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
 use crate::journal::{Disk, Keys, Reader, Snapshot, snapshots};
 use crate::store::Store as _;
 
@@ -32,18 +32,16 @@ pub async fn restore(
     status: Shared,
     stop: watch::Receiver<bool>,
 ) -> Result<Option<Restored>> {
-    let work = Work::new(config, pipeline, "restore", force)?;
+    let work = PastRun::new(config, pipeline, "restore", force)?;
     let request = format!("restore --at {at}");
-    let known = work.unfinished(&request).await?;
-    let begins = known.is_none();
-    let covers = match known {
-        Some(covers) => covers,
-        None => find(&work, at, request).await?,
+    let (covers, begins) = match work.unfinished(&request).await? {
+        Some(covers) => (covers, false),
+        None => (find(&work, at, request).await?, true),
     };
     if !covers.later {
         tracing::warn!(
             %at,
-            "the journal has no later changes, so the last changes before this time may be missing"
+            "the journal has no changes after this time, so it may also lack the last changes before it"
         );
     }
     let (span, number) = (work.span(&covers), covers.snapshot);
@@ -51,7 +49,7 @@ pub async fn restore(
         .reading(move |disk, keys| {
             let found = survey(&span)?;
             let snapshot = snapshots(disk, keys)?.into_iter().find(|snapshot| snapshot.id == number);
-            let gone = || Error::position_lost(format!("read snapshot {number} of the journal: it is no longer there"));
+            let gone = || Error::position_lost(format!("the journal no longer has snapshot {number}"));
             let snapshot = snapshot.ok_or_else(gone)?;
             let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
             Ok((found, pages, snapshot))
@@ -63,7 +61,7 @@ pub async fn restore(
     let route = work.route(Arc::clone(&past), Arc::new(pages), &tables, &covers)?;
     work.admit(&route, &covers, begins).await?;
     let needs = found.needs.min(snapshot.began);
-    if work.over {
+    if work.may_hold_data {
         tracing::warn!("the restore keeps items that only the destination has");
     }
     let done = work.run(route, &past, needs, status, stop).await?;
@@ -81,7 +79,7 @@ pub async fn restore(
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
-async fn find(work: &Work<'_>, at: &Bound, request: String) -> Result<Coverage> {
+async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<Coverage> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -89,22 +87,22 @@ async fn find(work: &Work<'_>, at: &Bound, request: String) -> Result<Coverage> 
         let base = end.as_ref().map(|end| base(disk, keys, end)).transpose()?.flatten();
         match (base, end) {
             (Some(base), Some(end)) => Ok((base, end)),
-            _ => Err(cannot(disk, keys, &at)?),
+            _ => Err(unrestorable(disk, keys, &at)?),
         }
     });
-    let (base, Place { at: end, goes_on: later, .. }) = found.await?;
+    let (base, RecoveryPoint { at: end, has_more: later, .. }) = found.await?;
     let (begin, whole) = (base.begin, base.whole);
     Ok(Coverage { request, snapshot: base.snapshot.id, begin, frame: base.snapshot.began, whole, end, later })
 }
 
-/// Returns an error that says which moments can be restored.
-fn cannot(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
+/// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
+fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
     let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().next();
     let Some(from) = oldest.and_then(|snapshot| time(snapshot.ended_at)) else {
-        return Ok(Error::config(format!(
-            "go back to {at}: the journal holds no complete snapshot, so nothing can be restored; \
-             `journal.snapshot_every` says whether `run` takes snapshots, and how often"
-        )));
+        return Ok(Error::config(
+            "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \
+             `run` takes snapshots, and how often",
+        ));
     };
-    Ok(Error::config(format!("go back to {at}: the journal can restore any moment from {from} on")))
+    Ok(Error::config(format!("{at} is out of range; the journal can restore any moment from {from} on")))
 }

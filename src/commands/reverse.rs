@@ -17,7 +17,7 @@ use crate::yaml::write::{line, map};
 
 /// The ending of a reversed pipeline's name. It is removed if that pipeline is reversed again.
 const BACK: &str = "-back";
-/// LIMIT: characters of a name before [`BACK`]. A pipeline's name has at most 50.
+/// LIMIT: how many characters of a name are kept before [`BACK`] is appended. A pipeline's name has at most 50.
 const MAX_NAME: usize = 45;
 /// Keys of `src` that only a source can have. They move to the new `src`.
 const OF_SOURCE: [&str; 1] = ["tables"];
@@ -28,11 +28,13 @@ const OF_SOURCE: [&str; 1] = ["tables"];
 /// Config, if the file is invalid, if it lacks a pipeline of `names`, or if a pipeline cannot be reversed.
 pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let shown = file.display().to_string();
-    let text = read_text(file).map_err(|why| Error::config(format!("read configuration {shown}: {why}")))?;
+    let text = read_text(file).map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
     let config = config::parse(&shown, &text, &Process)?;
     let chosen = chosen(&config, names)?;
     let tree = parse(&shown, &text)?;
-    let Value::Map(top) = &tree.value else { return Err(Error::config(format!("read {shown}: it has no keys"))) };
+    let Value::Map(top) = &tree.value else {
+        return Err(Error::config(format!("cannot read {shown}: it has no keys")));
+    };
     let mut out = format!("# The reverse of {shown}, written by `driftless reverse`.\n");
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
@@ -58,22 +60,22 @@ pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
 /// Returns the pipelines in `names`, or all pipelines if `names` is empty. Fails if one of them cannot be reversed.
 fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>> {
     if let Some(name) = names.iter().find(|name| !config.names().contains(&name.as_str())) {
-        return Err(Error::config(format!("reverse {name}: the file has no such pipeline")));
+        return Err(Error::config(format!("cannot reverse {name}: the file has no such pipeline")));
     }
     let chosen = config.pipelines.iter().filter(|one| names.is_empty() || names.contains(&one.name));
     let chosen: Vec<&Pipeline> = chosen.collect();
     for one in &chosen {
-        let refused = |why: String| Err(Error::config(format!("reverse {}: {why}", one.name)));
+        let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
         let Rules { include, exclude, drop, profile, rename, replace } = &one.rules;
         let one_way =
             [("profile", profile.is_some()), ("rename", !rename.is_empty()), ("replace", !replace.is_empty())];
         if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
-            return refused(format!("`{key}` changes the copy, so the copy cannot replace the original"));
+            return refused(format!("`{key}` changes the copy, so it must not be copied back over the original"));
         }
         if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
             return refused(
-                "`include`, `exclude` or `drop` has kept items out of the copy, and reversing removes them from the \
-                 old store; if you want that, reverse a file without these keys"
+                "`include`, `exclude` or `drop` has kept items out of the copy, so the reversed pipeline would delete \
+                 them from the old store; to accept that, remove these keys from the file and try again"
                     .to_owned(),
             );
         }
@@ -92,7 +94,7 @@ fn has_one_lane(pipeline: &Pipeline) -> bool {
     pipeline.dst.traits().one_lane.is_some()
 }
 
-/// Returns the reversed pipeline, with a key in each line. `keys` are those of the pipeline in the file.
+/// Returns the reversed pipeline as YAML, one key per line. `keys` are the pipeline's keys in the original file.
 fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
     let (src, dst) = (side(keys, "src"), side(keys, "dst"));
     let is_of_source = |(key, _): &&(Key, Node)| OF_SOURCE.contains(&key.name.as_str());
@@ -231,14 +233,14 @@ mod tests {
         assert!(refused(&format!("exclude: [/a/]\n{all}"), &[]).contains("kept items out of the copy"));
         for rule in ["profile: test-cluster", "rename: {from: /a/, to: /b/}"] {
             let why = refused(&format!("{rule}\n{all}"), &[]);
-            assert!(why.starts_with("reverse a: `") && why.contains("changes the copy"), "{why}");
+            assert!(why.starts_with("cannot reverse a: `") && why.contains("changes the copy"), "{why}");
         }
     }
 
     #[test]
     fn only_one_copy_of_a_source_goes_back() {
         let there = format!("pipelines:\n{}{}", files("a", "c", "d"), files("b", "c", "e"));
-        assert!(refused(&there, &[]).starts_with("reverse a: b has the same source"));
+        assert!(refused(&there, &[]).starts_with("cannot reverse a: b has the same source"));
         assert!(back(&there, &["b"]).unwrap().contains("src: { type: \"sqlite\", path: \"/e\" }"));
         assert!(refused(&there, &["c"]).contains("no such pipeline"));
     }

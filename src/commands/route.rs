@@ -8,20 +8,23 @@ use std::sync::Arc;
 use crate::audit;
 use crate::audit::conversion::Conversion;
 use crate::backends::converters::{bodies, converter, events};
-use crate::backends::endpoint::{Endpoint, MIRRORED, Side, Wanted};
+use crate::backends::endpoint::{Endpoint, MIRRORED, PipelineOptions, Side};
 use crate::commands::local::Local;
-use crate::commands::opposite;
-use crate::commands::shared::{self, Followed};
+use crate::commands::{opposite, shared};
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::convert::Converter;
-use crate::engine::clock::{Clock, RealClock};
+use crate::engine::clock::RealClock;
 use crate::engine::flow::live_cluster::{AskPromotions, Guard};
 use crate::error::{Error, Fault, Result};
-use crate::filter::Edge;
+use crate::filter::StreamFilter;
 use crate::filter::rules::Profile;
 use crate::model::{Layout, Scope, Slice, StreamId, Unseen};
+use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::Store;
+
+/// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
+pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 
 /// Everything that a command needs to know about one pipeline.
 pub struct Route {
@@ -31,11 +34,11 @@ pub struct Route {
     pub source: Endpoint,
     /// The destination of the changes.
     pub sink: Endpoint,
-    /// The source, opened as a destination so that its promotion mark can be read. `None` if the source is lost or a
-    /// past state from a journal, or if a side is a topic.
+    /// The source, opened as a destination so that its promotion mark can be read. `None` in three cases: the source is
+    /// lost, the source is a past state from a journal, or a side is a topic.
     pub source_as_sink: Option<Endpoint>,
-    /// The source's rows, unfiltered. For a topic, only the auth servers' heartbeats from all partitions. `None` if the
-    /// source is a past state from a journal.
+    /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
+    /// all partitions. `None` if the source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
     /// The destination's rows, including those that the stream's filter hides.
     pub whole_sink: Option<Arc<dyn Store>>,
@@ -47,14 +50,14 @@ pub struct Route {
     pub converter: Arc<dyn Converter>,
     /// What the stream covers, and its number of lanes.
     pub scope: Scope,
-    /// Whether an existing stream keeps its number of lanes.
+    /// Whether the configuration sets no fixed number of `lanes`. If so, an existing stream keeps its recorded number.
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
-    /// The share of the keys that this stream copies, if the pipeline has one stream per partition of a topic.
+    /// The partition of the topic whose keys this stream copies. Set only if the pipeline has one stream per partition.
     slice: Option<Slice>,
     /// The wrapper of the source, if the pipeline copies audit events.
-    audit: Option<Arc<audit::source::Edge>>,
+    audit: Option<Arc<audit::source::SourceWrapper>>,
 }
 
 impl Route {
@@ -66,8 +69,8 @@ impl Route {
         Self::open_through(config, pipeline, false, &mut |(source, _)| Ok(source))
     }
 
-    /// Opens both sides of a pipeline, like [`Route::open`]. `through` may wrap the source before the stream's filter
-    /// does. If `is_lost` is set, every request through the source's side fails at once.
+    /// Opens both sides of a pipeline. The callback `through` gets the unfiltered source, and returns the source that
+    /// the stream reads. If `is_lost` is set, every request to the source fails at once.
     ///
     /// # Errors
     /// Those of [`Route::open`] and of `through`.
@@ -106,7 +109,8 @@ impl Route {
     pub fn between(config: &Config, pipeline: &Pipeline, source: Endpoint) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(
-                "read the past of {}: driftless cannot convert past audit events; use a destination of type {}",
+                "cannot restore or replay {}: these commands cannot convert audit events for another backend; use a \
+                 destination of type {}",
                 pipeline.name, source.backend
             )));
         }
@@ -126,7 +130,7 @@ impl Route {
         if let Some(slice) = slice {
             sink.slice(slice, source.store.clone());
         }
-        // A topic holds raw bodies as the other side's backend writes them.
+        // A topic stores raw bodies in the encoding of the backend on the other side.
         let (from, to) = match source.layout {
             Layout::Raw if pipeline.src.is_topic() => (sink.backend, sink.backend),
             Layout::Raw if pipeline.dst.is_topic() => (source.backend, source.backend),
@@ -164,7 +168,7 @@ impl Route {
         for store in [&mut sink.store, &mut sink.followed] {
             *store = store.take().map(|store| audit::sink::store(store, table));
         }
-        let edge = audit::source::Edge::new(events(source.backend)?, conversion);
+        let edge = audit::source::SourceWrapper::new(events(source.backend)?, conversion);
         source.source = source.source.take().map(|source| edge.source(source));
         for store in [&mut source.store, &mut source.followed] {
             *store = store.take().map(|store| edge.store(store));
@@ -180,23 +184,20 @@ impl Route {
             edge.announce_to(announce);
         }
     }
-}
 
-impl Route {
     /// Returns the guard that keeps the stream from writing over a live cluster. Returns `None` if the user lets
     /// driftless write over one.
-    pub fn guard(&self, clock: Arc<dyn Clock>) -> Option<Guard> {
+    pub fn guard(&self) -> Option<Guard> {
         let sink = self.whole_sink.clone().filter(|_| !self.overwrites)?;
         let source = self.source_as_sink.as_ref().map(Endpoint::ask_promotion);
         let promotions = AskPromotions { sink: self.sink.ask_promotion(), source };
         let (stream, converter) = (self.stream.clone(), Arc::clone(&self.converter));
+        let clock = Arc::new(RealClock::default());
         let guard =
             Guard::new(stream, converter, promotions, self.whole_source.clone(), sink, clock).within(self.slice);
         Some(if self.refreshes { guard.without_heartbeats() } else { guard })
     }
-}
 
-impl Route {
     /// Returns a text that names both sides by backend and place, in one line each.
     pub fn sides(&self) -> String {
         format!("{}\n{}\n", self.source.describe(), self.sink.describe())
@@ -212,27 +213,27 @@ impl Route {
         if known.is_empty() || known == ours {
             return Ok(());
         }
-        let told = |sides: &str| sides.trim_end().replace('\n', " to ");
+        let in_one_line = |sides: &str| sides.trim_end().replace('\n', " to ");
         Err(Error::config(format!(
-            "ask the process that runs {}: it copies {}, but this configuration copies {}; give one of the two files \
-             another `name`",
+            "cannot ask the process that runs {}: it copies {}, but this configuration copies {}; give one of the \
+             two files another `name`",
             self.stream,
-            told(&known),
-            told(&ours)
+            in_one_line(&known),
+            in_one_line(&ours)
         )))
     }
 
-    /// Asks both sides for their identity before anything is claimed. This finds a missing host, a refused password,
-    /// and one database under two names. If the destination has a record of the stream, ignores a source that does not
-    /// answer or refuses the login: the stream waits for it later.
+    /// Asks both sides for their identity before anything is claimed. This detects an unreachable host, a wrong
+    /// password, and `src` and `dst` that are the same database. A source that does not answer or refuses the login is
+    /// not an error if the destination already has a record of the stream. The stream then waits for the source later.
     ///
     /// # Errors
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
     /// that did not answer.
     pub async fn connect(&mut self) -> Result<()> {
-        self.sink.make().await?;
+        self.sink.create_database().await?;
         let sink = self.sink.identity().await?;
-        if let Some(guard) = self.guard(Arc::new(RealClock::default())) {
+        if let Some(guard) = self.guard() {
             // If the destination was promoted, fail now instead of waiting for the old source.
             guard.refuse_promoted().await?;
         }
@@ -247,7 +248,7 @@ impl Route {
         };
         if source.is_some() && source == sink {
             return Err(Error::config(format!(
-                "open {}: `src` and `dst` are the same database; choose another destination",
+                "cannot open {}: `src` and `dst` are the same database; choose another destination",
                 self.stream
             )));
         }
@@ -255,14 +256,12 @@ impl Route {
             opposite::refuse(self, place).await?;
         }
         if self.source.mirrors(&self.sink).await? {
-            return Err(Error::config(format!("open {}: {}; {}", self.stream, MIRRORED.0, MIRRORED.1)));
+            return Err(Error::config(format!("cannot open {}: {}; {}", self.stream, MIRRORED.0, MIRRORED.1)));
         }
         Ok(())
     }
-}
 
-impl Route {
-    /// Returns the data of both sides that neither a copy nor a comparison of rows sees; see [`Endpoint::unseen`].
+    /// Returns the data on both sides that driftless does not copy or compare; see [`Endpoint::unseen`].
     ///
     /// # Errors
     /// When a side does not answer.
@@ -275,12 +274,12 @@ impl Route {
     /// Logs which data the copy will lack, if both sides answer.
     pub async fn warn_of_unseen(&self) {
         for unseen in self.unseen(false).await.unwrap_or_default() {
-            tracing::warn!(stream = %self.stream, mend = unseen.mend, "{}", unseen.what);
+            tracing::warn!(stream = %self.stream, mend = unseen.advice, "{}", unseen.what);
         }
     }
 
-    /// Keeps the number of lanes that the destination has recorded for the stream, unless the configuration sets a
-    /// number. The default may change from release to release, but the number can change only after all lanes have
+    /// Uses the number of lanes that the destination has recorded, unless the configuration sets a number. A new
+    /// release may have another default, but an existing stream can change its number only after all lanes have
     /// drained.
     ///
     /// # Errors
@@ -295,6 +294,14 @@ impl Route {
     }
 }
 
+/// Returns the sink of a side.
+///
+/// # Errors
+/// Bug, if the side was not opened as a destination.
+pub(super) fn sink_of(side: &Endpoint) -> Result<&dyn Sink> {
+    side.sink.as_deref().ok_or_else(|| Error::bug("cannot use a destination: it is not open for writing"))
+}
+
 /// Returns the conversion of a pipeline that copies audit events between two backends.
 fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
     let (source, sink) = (pipeline.src.backend(), pipeline.dst.backend());
@@ -305,13 +312,13 @@ fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
     Ok(Some(Arc::new(Conversion { source: events(source)?, sink: events(sink)?, retention })))
 }
 
-/// Puts the stream's filter around both sides. The route then shows the source as the filter changes it, and only those
-/// rows of the destination that the filter can produce.
+/// Wraps both sides in the stream's filter. The source then returns filtered rows. The destination returns only rows
+/// that the filter could have produced.
 fn filter(pipeline: &Pipeline, source: &mut Endpoint, sink: &mut Endpoint) -> Result<()> {
     if source.layout != Layout::Teleport {
         return Ok(());
     }
-    let edge = Edge::new(&pipeline.name, &pipeline.rules, bodies(source.backend)?, bodies(sink.backend)?)?;
+    let edge = StreamFilter::new(&pipeline.name, &pipeline.rules, bodies(source.backend)?, bodies(sink.backend)?)?;
     source.source = source.source.take().map(|source| edge.source(source));
     for store in [&mut source.store, &mut source.followed] {
         *store = store.take().map(|store| edge.source_store(store));
@@ -331,17 +338,17 @@ pub fn open(config: &Config, pipeline: &Pipeline, side: Side) -> Result<Endpoint
         Side::Source => (&pipeline.src, shared::leader(config, pipeline)),
         Side::Sink => (&pipeline.dst, &pipeline.name[..]),
     };
-    settings.open(&wanted(config, pipeline, name), side)
+    settings.open(&pipeline_options(config, pipeline, name), side)
 }
 
 /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
 fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<Endpoint> {
-    let wanted = wanted(config, pipeline, &pipeline.name);
-    pipeline.src.open(&Wanted { source: &*pipeline.dst, sink: &*pipeline.src, ..wanted }, Side::Sink)
+    let options = pipeline_options(config, pipeline, &pipeline.name);
+    pipeline.src.open(&PipelineOptions { source: &*pipeline.dst, sink: &*pipeline.src, ..options }, Side::Sink)
 }
 
-fn wanted<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> Wanted<'a> {
-    Wanted {
+fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> PipelineOptions<'a> {
+    PipelineOptions {
         name,
         source: &*pipeline.src,
         sink: &*pipeline.dst,
@@ -360,7 +367,7 @@ fn wanted<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> Wanted<
 fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
     let name = Slice::pipeline(&pipeline.name);
     let is_alone = config.pipelines.iter().all(|other| Slice::pipeline(&other.name) == name);
-    if is_alone { error } else { error.during(format!("pipeline {name}")) }
+    if is_alone { error } else { error.about(format!("pipeline {name}")) }
 }
 
 /// Returns the scope of a stream. Destinations compare its strings with those that earlier releases stored, so their
@@ -378,7 +385,7 @@ fn scope(pipeline: &Pipeline) -> Scope {
         Lanes::Auto if is_journaled => dst.lanes(src),
         Lanes::Auto => 1,
     };
-    let (place, rules) = (dst.written_place(src), pipeline.rules.layout());
+    let (place, rules) = (dst.written_part(src), pipeline.rules.layout());
     let slice = src.slice().map(|slice| format!(", {slice}")).unwrap_or_default();
     let layout = format!("{} {} {}{place}{rules}{slice}", src.layout(), src.backend(), dst.backend());
     Scope { layout, extent: extent.join("\n"), lanes }

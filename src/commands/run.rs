@@ -17,15 +17,12 @@ use crate::commands::objects::announcements::Announcements;
 use crate::commands::objects::run::Announcer;
 use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::promote::mark;
-use crate::commands::remote_head;
 use crate::commands::route::Route;
 use crate::commands::shared::{Reader, is_relayed, leader};
 use crate::commands::status::inspect;
 use crate::commands::view::View;
-use crate::commands::work;
-use crate::commands::{opposite, owner, pair, stopping};
+use crate::commands::{opposite, owner, pair, remote_head, stopping, wall_clock, work};
 use crate::config::Config;
-use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::diff::tally::Tally;
 use crate::engine::pipeline::RepairRequest;
 use crate::engine::status::{Shared, State};
@@ -35,30 +32,35 @@ use crate::telemetry::waits::{of_stream, waiting};
 
 /// LIMIT: pause before driftless retries a side that did not answer.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(5);
-/// LIMIT: driftless logs only every nth failed attempt to reach a side, about one a minute. An outage of a day must not
-/// fill the log.
+/// LIMIT: driftless logs one in this many failed attempts to reach a side, about one a minute. An outage of a day must
+/// not fill the log.
 const LOG_EVERY: u32 = 12;
 
 /// The error of a pipeline that `promote` has stopped through its control socket.
-pub(super) const PROMOTED: &str = "run: `driftless promote` has stopped this pipeline";
+pub(super) const PROMOTED: &str = "`driftless promote` has stopped this pipeline";
+
+/// The error of a repair whose pipeline has stopped.
+pub(super) const REPAIR_STOPPED: &str =
+    "cannot repair the copy: the pipeline stopped before the repair was done; try again";
 
 /// How often the process saves the time up to which the copy is complete.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Opened pipelines, ready to run.
-pub struct Work {
+pub struct Pipelines {
     routes: Vec<Route>,
     readers: Vec<Reader>,
     /// For each pipeline, the index of its reader, if it has one.
     follows: Vec<Option<usize>>,
-    /// The pipelines that copy objects, each with the source of its announcements.
+    /// The pipelines that copy objects, each with the audit pipeline that announces its new recordings.
     objects: Vec<(ObjectRoute, Option<Announcer>)>,
     /// The statuses of `routes`, and then those of `objects`.
     statuses: Vec<(Shared, Duration)>,
 }
 
-impl Work {
-    /// Opens all pipelines. If one fails, opens none. The pipelines that `lost` names read only their journals.
+impl Pipelines {
+    /// Opens all pipelines, or none if one fails. `lost` names the pipelines whose source is lost. They read only their
+    /// journals.
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
@@ -128,8 +130,8 @@ impl Work {
         self.routes.iter().map(sides).chain(self.objects.iter().map(|(route, _)| route.sides())).collect()
     }
 
-    /// Runs the pipelines until all have ended. Object pipelines stop when the last row pipeline ends: after a
-    /// promotion the process must exit, so that its supervisor notices.
+    /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
+    /// copy objects. That lets the process exit after a promotion, so that its service manager notices.
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
@@ -173,7 +175,7 @@ impl Work {
         while let Some(ended) = running.join_next().await {
             let (index, mut result) = match ended {
                 Ok((index, result)) => (Some(index), result),
-                Err(_) => (None, Err(Error::bug("run a pipeline: its task has panicked"))),
+                Err(_) => (None, Err(Error::bug("cannot run a pipeline: its task has panicked"))),
             };
             // Stop the reader with its last pipeline. Another machine may take over the stream, and a source may allow
             // only one reader.
@@ -207,11 +209,12 @@ async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop:
         tracing::error!(stream = name, %error, "a pipeline has stopped");
         route.local.save_end_reason(&error.to_string());
         route.status.update(|status| status.reason = error.to_string());
-        error.during(name)
+        error.about(name)
     })
 }
 
-/// Runs a pipeline. If it applies a partition of a topic, runs it whenever this process has that partition.
+/// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
+/// partition to this process.
 async fn whenever_assigned(
     config: &Config,
     index: usize,
@@ -220,27 +223,29 @@ async fn whenever_assigned(
     status: Shared,
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
-    let Some(topic) = route.source.topic() else { return one(config, index, &mut route, takeover, status, stop).await };
-    // Take no partition from other processes before both sides answer.
+    let Some(topic) = route.source.topic() else {
+        return run_pipeline(config, index, &mut route, takeover, status, stop).await;
+    };
+    // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
-    let met = connect(&mut route, &status, &stop).await;
+    let connected = connect(&mut route, &status, &stop).await;
     // If another process owns this folder, the folder must keep naming the sides of that process.
-    if let (Ok(Some(())), Ok(Some(_ownership))) = (&met, owner::acquire(&route.local)) {
+    if let (Ok(Some(())), Ok(Some(_ownership))) = (&connected, owner::acquire(&route.local)) {
         route.local.save_sides(&route.sides());
     }
-    let mut ended = met.map(drop);
+    let mut ended = connected.map(drop);
     // Join even after an error: the streams of other slices may have joined, and must leave with this one.
     let mut member = Member::join(topic.as_ref(), &status, stop)?;
     while ended.is_ok() && member.wait().await {
         let (halt, halted) = watch::channel(false);
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
-        ended = member.run(halt, Box::pin(one(config, index, &mut route, true, status.clone(), halted))).await;
+        ended = member.run(halt, Box::pin(run_pipeline(config, index, &mut route, true, status.clone(), halted))).await;
     }
     member.leave(ended.is_err()).await;
     ended
 }
 
-async fn one(
+async fn run_pipeline(
     config: &Config,
     index: usize,
     route: &mut Route,
@@ -249,7 +254,7 @@ async fn one(
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
     let stream = route.stream.clone();
-    let named = |error: Error| if config.names().len() > 1 { error.during(&stream) } else { error };
+    let named = |error: Error| if config.names().len() > 1 { error.about(&stream) } else { error };
     let ownership = match work::own(&route.local, &status, &stop).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
@@ -285,20 +290,19 @@ async fn one(
         result => result,
     };
     route.source.leave().await;
-    // Sending fails only if the socket's task has already ended.
-    over.send(true).unwrap_or_default();
+    over.send_replace(true);
     drop(serving.await);
     result.map_err(named)
 }
 
-/// Runs `pipeline`, and saves every second the time up to which the copy is complete. If the source is lost, `promote`
-/// shows that time. If the destination is a topic, publishes the lag there. If the source is a topic, adds the topic's
-/// lag to the pipeline's own.
+/// Runs `pipeline`, and every second saves the time up to which the copy is complete. `promote` shows that time if the
+/// source is lost. A pipeline that writes a topic also publishes its lag in the topic. A pipeline that reads a topic
+/// adds that lag to its own.
 async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
-    let (applied, filled, clock) = (route.source.topic(), route.sink.topic(), RealClock::default());
+    let (applied, filled) = (route.source.topic(), route.sink.topic());
     let note = async {
         loop {
-            applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(clock.wall())));
+            applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
             tokio::time::sleep(SAVE_EVERY).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete, status.consistent) {
@@ -322,7 +326,7 @@ async fn connect_unless_halted(route: &mut Route, status: &Shared, stop: &watch:
         biased;
         Ok(_) = halted.wait_for(|halt| *halt) => Err(Error::transient(PROMOTED)),
         () = serving => Ok(None),
-        met = connect(route, status, stop) => met,
+        connected = connect(route, status, stop) => connected,
     }
 }
 
@@ -348,12 +352,12 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
     let (mut stop, mut tried) = (stop.clone(), 0_u32);
     let has_connected = route.local.sides() == route.sides();
     loop {
-        let met = waiting("the source and the destination to answer", route.connect()).await;
+        let connected = waiting("the source and the destination to answer", route.connect()).await;
         status.update(|status| {
             status.state = State::Stopped;
-            status.reason = met.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            status.reason = connected.as_ref().err().map(ToString::to_string).unwrap_or_default();
         });
-        let error = match met {
+        let error = match connected {
             Err(error) if error.fault().is_transient() || (has_connected && error.fault().is_recoverable()) => error,
             Err(error) => return Err(error),
             Ok(()) => {
@@ -370,7 +374,7 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
         tried = tried.wrapping_add(1);
         tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => return Ok(None),
+            () = stopping(&mut stop) => return Ok(None),
             () = tokio::time::sleep(RECONNECT_PAUSE) => {}
         }
     }
@@ -387,16 +391,15 @@ struct RunHandler {
 impl Handler for RunHandler {
     fn handle(&self, request: Request) -> Fut<'_, Value> {
         Box::pin(async move {
-            let value = match request {
-                Request::Status => serde_json::to_value(View::from(&self.status.get())),
+            match request {
+                Request::Status => Ok(json!(View::from(&self.status.get()))),
                 Request::Stop => {
                     self.halt.send_replace(true);
                     Ok(json!({}))
                 }
                 Request::Repair => Ok(json!({ "repaired": self.repair().await?.repaired() })),
-                Request::Head => Ok(remote_head::written(&self.source.head().await?)),
-            };
-            value.map_err(|_| Error::bug("write an answer on the control socket"))
+                Request::Head => Ok(remote_head::to_json(&self.source.head().await?)),
+            }
         })
     }
 }
@@ -404,7 +407,7 @@ impl Handler for RunHandler {
 impl RunHandler {
     async fn repair(&self) -> Result<Tally> {
         let (asked, answer) = oneshot::channel();
-        let gone = || Error::transient("repair: the pipeline stopped before the repair was done; try again");
+        let gone = || Error::transient(REPAIR_STOPPED);
         self.requests.send(asked).await.map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }

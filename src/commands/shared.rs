@@ -12,13 +12,14 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::commands::route::Followed;
+use crate::commands::wall_clock;
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::error::{Error, Result};
-use crate::journal::relay::{Ack, Overflow, Relay, Snapshots, Wanted};
+use crate::journal::relay::{Ack, Overflow, Relay, RelaySettings, Snapshots};
 use crate::journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 use crate::model::{Checkpoint, Finding, Level, Micros};
 use crate::source::Source;
-use crate::store::Store;
 
 /// The name of the journal's folder, within the local state of a pipeline.
 const FOLDER: &str = "journal";
@@ -46,22 +47,23 @@ pub fn is_relayed(pipeline: &Pipeline) -> bool {
     is_journaled(pipeline) || is_in_reserve(pipeline)
 }
 
+/// Whether a pipeline reads its source directly, and switches to a journal only if the destination is far behind.
 fn is_in_reserve(pipeline: &Pipeline) -> bool {
     pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_topic()
 }
 
-/// LIMIT: the share of `memory` for a reader in reserve, relative to [`PARTS`]. The reader only has to be faster than a
-/// sink that is behind.
+/// LIMIT: the weight in the division of `memory` of a reader that runs only while the destination is far behind;
+/// compare [`PARTS`]. It is small, because this reader only has to be faster than a slow destination.
 const PARTS_IN_RESERVE: u64 = 1;
-/// The share of `memory` for a pipeline, and for a reader that always runs.
+/// The weight in the division of `memory` of each pipeline, and of each reader that always runs.
 const PARTS: u64 = 4;
 
-/// How many bytes of `memory` the changes may take in a pipeline, and in the reader of its source.
+/// The shares of the setting `memory` that a pipeline and the reader of its source may use for changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// Bytes in the pipeline.
+    /// The pipeline's share, in bytes.
     pub pipeline: usize,
-    /// Bytes in the reader, which several pipelines may share. 0 if there is none.
+    /// The reader's share, in bytes; 0 if there is no reader. One reader may serve several pipelines.
     pub reader: usize,
 }
 
@@ -84,7 +86,7 @@ fn reader_parts(pipeline: &Pipeline) -> u64 {
     }
 }
 
-/// Returns the name of the leader, under which the source of `pipeline` is read.
+/// Returns the name of the leader among the pipelines that share a source. The slot and the journal have this name.
 pub fn leader<'c>(config: &Config, pipeline: &'c Pipeline) -> &'c str {
     if !is_journaled(pipeline) {
         return &pipeline.name;
@@ -92,10 +94,6 @@ pub fn leader<'c>(config: &Config, pipeline: &'c Pipeline) -> &'c str {
     let has = |path: &str| pipeline.shares.iter().find(|name| config.state_dir.join(name).join(path).is_dir());
     has(FOLDER).or_else(|| has("")).or(pipeline.shares.first()).unwrap_or(&pipeline.name)
 }
-
-/// A source, and the store with the current rows of the tables or keys that its stream covers. The pipeline's filter
-/// applies to neither.
-pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 
 /// Reads a source for the pipelines that share it.
 pub struct Reader {
@@ -146,7 +144,7 @@ impl Reader {
         // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
         // buffer may be twice as large as its contents, so the contents may take a quarter.
         let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
-        let wanted = Wanted {
+        let wanted = RelaySettings {
             name: name.to_owned(),
             names: pipeline.shares.clone(),
             ack,
@@ -166,17 +164,17 @@ impl Reader {
                 outrun: Eviction::All,
             },
             snapshots: pipeline.journal.snapshot_every.filter(|_| snapshots).map(|every| Snapshots { store, every }),
-            now,
+            now: wall_clock,
         };
         Ok(Relay::new(source, wanted))
     }
 
-    /// Returns the source as the pipeline `name` sees it.
+    /// Returns the `Source` through which the pipeline `name` gets its changes from this reader.
     pub fn source(&self, name: &str) -> Arc<dyn Source> {
         self.overflow.as_ref().map_or_else(|| self.relay.source(name), Overflow::source)
     }
 
-    /// Creates a reader that captures without a pipeline. The source may forget everything that the journal has.
+    /// Creates a reader for the command `capture`. It acknowledges each change to the source once the journal has it.
     ///
     /// # Errors
     /// The same as for [`Reader::new`].
@@ -229,18 +227,19 @@ impl Log {
         let folder = config.state_dir.join(name).join(FOLDER);
         // Look for segments, too: `capture` creates a journal for any source, and a reader in reserve leaves an empty
         // folder when it removes its journal.
-        let is = |folder: &PathBuf| is_journaled(pipeline) || holds_any(folder);
-        let has = pipeline.journal.enabled != Enabled::Off && folder.is_dir() && is(&folder);
+        let has = pipeline.journal.enabled != Enabled::Off
+            && folder.is_dir()
+            && (is_journaled(pipeline) || holds_any(&folder));
         if !has && !is_journaled(pipeline) {
             let until = if is_in_reserve(pipeline) { " until the destination is far behind" } else { "" };
             return Err(Error::config(format!(
-                "open the journal of {name}: it has none, because driftless reads its source directly{until}; \
+                "cannot open the journal of {name}: the pipeline reads its source without a journal{until}; \
                  to have one, set `enabled: true` in `journal`"
             )));
         }
         if !has {
-            let place = folder.display();
-            return Err(Error::config(format!("open the journal of {name}: {place} does not exist; `run` creates it")));
+            let why = format!("{} does not exist; `run` creates it", folder.display());
+            return Err(Error::config(format!("cannot open the journal of {name}: {why}")));
         }
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
         let shares = pipeline.shares.clone();
@@ -259,7 +258,7 @@ pub fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoin
         return Ok(None);
     }
     let through = crate::journal::Reader::settled(&*log.disk);
-    past::place(&log.disk, &log.keys, &past::Bound::End, through).map(|place| Some(place.at))
+    past::find_point(&log.disk, &log.keys, &past::Bound::End, through).map(|place| Some(place.at))
 }
 
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must still have all pipelines of its file.
@@ -292,15 +291,15 @@ pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
     let expected = check::Expected {
         max_bytes: pipeline.journal.max_bytes,
         snapshot_every: pipeline.journal.snapshot_every.filter(|_| is_journaled(pipeline)).map(micros),
-        now: now(),
+        now: wall_clock(),
     };
     let folder = config.state_dir.join(leader(config, pipeline)).join(FOLDER);
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {
         let what =
-            "driftless reads the whole table every `snapshot_every`, and each time uses as many read units as a copy";
-        let mend = "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
-        found.push(Finding::new(Level::Note, what, mend));
+            "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";
+        let advice = "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
+        found.push(Finding::new(Level::Note, what, advice));
     }
     found
 }
@@ -333,11 +332,6 @@ fn keys(pipeline: &Pipeline) -> Result<Keys> {
         keys = keys.with_old(parse(old)?);
     }
     Ok(keys)
-}
-
-fn now() -> i64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! `status`: shows what the running process reports, or else what the destination's records and the source's head say.
+//! `status`: shows the status that the running process reports. If no process answers, derives the status from the
+//! destination's records and the source's head.
 //!
-//! It claims and changes nothing. It also answers while the source is unreachable: that is when operators ask how far
-//! the replica is, and whether they can rely on it. If the status of one pipeline cannot be read, the others are still
-//! shown.
+//! The command claims nothing and changes nothing. It also works while the source is unreachable, which is when
+//! operators most need to know how current the copy is. If the status of one pipeline cannot be read, the others are
+//! still shown.
 
 use std::time::{Duration, Instant};
 
@@ -11,60 +12,55 @@ use futures_util::future::join_all;
 use crate::commands::control::{self, Request};
 use crate::commands::local::Local;
 use crate::commands::objects::{ObjectRoute, once};
-use crate::commands::owner;
-use crate::commands::promote;
-use crate::commands::route::Route;
+use crate::commands::route::{Route, sink_of};
 use crate::commands::view::{View, Views, positions, was_consistent};
+use crate::commands::{owner, promote, wall_clock};
 use crate::config::{Config, Pipeline};
-use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::plan::{self, Plan};
 use crate::engine::status::State;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Position, StreamRecord, WalkId};
 
-/// LIMIT: how long a running process may take to answer. It only copies a struct.
+/// LIMIT: how long a running process may take to answer. The answer is cheap: the process has its status in memory.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// LIMIT: how long the source may take to answer. Operators repeat `status` during an outage, when a region may accept
 /// connections but never answer.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long to watch whether an owner changes its record. A live owner does so at least every two and a half
-/// seconds.
-const OWNER_WATCH: Duration = Duration::from_millis(3_000);
-/// LIMIT: like [`OWNER_WATCH`], for commands that would harm a live owner. While the source does not answer, a live
-/// owner may leave its record unchanged for five seconds.
+/// LIMIT: how long to watch a stream's record in the destination, to learn whether its owner is alive. A live owner
+/// changes the record at least every 2.5 seconds.
+pub(super) const OWNER_WATCH: Duration = Duration::from_millis(3_000);
+/// LIMIT: how long a command that would harm a live owner watches the stream's record. It is longer than
+/// [`OWNER_WATCH`], because an owner whose source does not answer may leave the record unchanged for five seconds.
 pub(super) const LONG_OWNER_WATCH: Duration = Duration::from_secs(7);
 /// How often to poll the stream's record.
 const POLL: Duration = Duration::from_millis(250);
 
-/// Returns the status of every configured pipeline. If some of them cannot be read, their rows show the errors, and the
-/// result has the first one.
+/// Returns the status of every configured pipeline. If a status cannot be read, its row shows the error. The first such
+/// error is also returned.
 pub async fn status(config: &Config) -> (Views, Result<()>) {
-    let (mut pipelines, mut known) = (Vec::with_capacity(config.pipelines.len()), Ok(()));
-    let mut looks = join_all(config.pipelines.iter().map(|pipeline| one(config, pipeline))).await;
+    let (mut pipelines, mut first_error) = (Vec::with_capacity(config.pipelines.len()), None);
+    let mut results = join_all(config.pipelines.iter().map(|pipeline| of_pipeline(config, pipeline))).await;
     for pipeline in &config.object_pipelines {
-        looks.push(async { once::status(&ObjectRoute::open(config, pipeline)?).await }.await);
+        results.push(async { once::status(&ObjectRoute::open(config, pipeline)?).await }.await);
     }
-    for (name, look) in config.names().into_iter().zip(looks) {
-        pipelines.push(match look {
-            Ok(view) => view,
-            Err(error) => {
-                let reason = error.to_string();
-                known = known.and(Err(error));
-                View { name: name.to_owned(), state: "unknown".into(), reason, ..View::default() }
-            }
-        });
+    for (name, result) in config.names().into_iter().zip(results) {
+        pipelines.push(result.unwrap_or_else(|error| {
+            let reason = error.to_string();
+            first_error.get_or_insert(error);
+            View { name: name.to_owned(), state: "unknown".into(), reason, ..View::default() }
+        }));
     }
-    (Views { pipelines }, known)
+    (Views { pipelines }, first_error.map_or(Ok(()), Err))
 }
 
 /// Returns the status that the running process reports; `None` if no process answers.
 pub(super) async fn ask(local: &Local) -> Result<Option<View>> {
     let Ok(Some(answer)) = control::ask(local, Request::Status, TIMEOUT).await else { return Ok(None) };
-    let other = |_| Error::corrupt("ask the running process: it runs another version of driftless; restart it");
+    let other = |_| Error::corrupt("cannot ask the running process: it runs another version of driftless; restart it");
     serde_json::from_value(answer).map_err(other)
 }
 
-pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
+pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
     if let Some(view) = ask(&route.local).await? {
         return route.refuse_other_sides().map(|()| view);
@@ -78,7 +74,7 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, record.as_ref(), head.as_ref().ok());
     if let Some(topic) = route.source.topic() {
-        view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(RealClock::default().wall()).as_secs_f64());
+        view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
     }
     if let Some(record) = record
         && is_run_elsewhere(&route, &record, OWNER_WATCH).await?
@@ -89,7 +85,7 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
     if let Some(found) = route.local.differences() {
         view.reason.push_str(&format!("; {found}"));
     }
-    let ended = route.local.end();
+    let ended = route.local.end_reason();
     if !ended.is_empty() && view.state == "stopped" {
         view.reason.push_str(&format!("; the last process ended with: {ended}"));
     }
@@ -101,7 +97,8 @@ pub(super) async fn one(config: &Config, pipeline: &Pipeline) -> Result<View> {
 
 pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     let source = route.source.source.as_ref();
-    let source = source.ok_or_else(|| Error::bug("ask the source for its newest position: no source is open"))?;
+    let source =
+        source.ok_or_else(|| Error::bug("cannot ask the source for its newest position: no source is open"))?;
     let silent = |_| Error::transient(format!("no answer within {} s", HEAD_TIMEOUT.as_secs()));
     tokio::time::timeout(HEAD_TIMEOUT, source.head()).await.map_err(silent)?
 }
@@ -122,16 +119,16 @@ pub(super) async fn is_running(route: &Route) -> Result<bool> {
     }
 }
 
-/// Returns whether a process of another machine changes the stream's record. Does not detect a process of this machine:
-/// ask its control socket first.
-pub(super) async fn is_run_elsewhere(route: &Route, record: &StreamRecord, patience: Duration) -> Result<bool> {
+/// Returns whether a process on another machine runs the stream, by watching the stream's record for changes. To detect
+/// a process on this machine, ask its control socket first.
+pub(super) async fn is_run_elsewhere(route: &Route, record: &StreamRecord, timeout: Duration) -> Result<bool> {
     if owner::peek(&route.local).as_ref() == Some(&record.owner) {
         return Ok(false);
     }
     let begun = Instant::now();
-    while begun.elapsed() < patience {
+    while begun.elapsed() < timeout {
         tokio::time::sleep(POLL).await;
-        if inspect(route).await?.is_some_and(|later| later.pulse() != record.pulse()) {
+        if inspect(route).await?.is_some_and(|later| later.activity() != record.activity()) {
             return Ok(true);
         }
     }
@@ -140,10 +137,7 @@ pub(super) async fn is_run_elsewhere(route: &Route, record: &StreamRecord, patie
 
 /// Reads the destination's record of the stream, or returns `None` if there is none.
 pub(super) async fn inspect(route: &Route) -> Result<Option<StreamRecord>> {
-    match &route.sink.sink {
-        Some(sink) => sink.inspect(&route.stream).await,
-        None => Err(Error::bug("read the records of the destination: no destination is open")),
-    }
+    sink_of(&route.sink)?.inspect(&route.stream).await
 }
 
 fn next_step(record: &StreamRecord, extent: &str) -> Plan {
@@ -207,7 +201,7 @@ mod tests {
             owner: Owner("us".into()),
             scope: Scope { layout: String::new(), extent: "all".into(), lanes: 1 },
             foreign: false,
-            lanes: vec![LaneRecord { epoch: 4, number: 9, beat: 0, checkpoint }],
+            lanes: vec![LaneRecord { epoch: 4, number: 9, heartbeat: 0, checkpoint }],
         }
     }
 
@@ -244,10 +238,10 @@ mod tests {
         let replaced = [&settled[..], &[("!replaced", walked.clone())]].concat();
         let copied = [("!snapshot/1", begun.clone()), ("p", Position::at("2"))];
         // The copy was complete once, and a gap is being resynced.
-        let healed = [("!snapshot/3", begun.clone()), ("!sweep/3", begun), ("!loaded", walked.clone())];
+        let resynced = [("!snapshot/3", begun.clone()), ("!sweep/3", begun), ("!loaded", walked.clone())];
         // The source was read to its end, but the copy has not reached the head that was requested after that.
         let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
-        for marks in [&replaced[..], &copied, &healed, &mixed] {
+        for marks in [&replaced[..], &copied, &resynced, &mixed] {
             let half = view(marks);
             assert!(!half.was_consistent && half.reason.contains("not complete"), "{marks:?}: {}", half.reason);
         }

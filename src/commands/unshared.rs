@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::future::Ready;
 use std::sync::Arc;
 
+use crate::commands::route::Followed;
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Finding};
 use crate::source::Source;
-use crate::store::Store;
 
 /// Returns false: this build has no journal.
 pub fn is_journaled(_: &Pipeline) -> bool {
@@ -20,9 +20,9 @@ pub fn is_relayed(_: &Pipeline) -> bool {
     false
 }
 
-/// How many bytes of `memory` the changes may take.
+/// The share of the setting `memory` that a pipeline may use for changes.
 pub struct Memory {
-    /// Bytes in one pipeline.
+    /// The pipeline's share, in bytes.
     pub pipeline: usize,
 }
 
@@ -51,9 +51,6 @@ pub fn leader<'c>(_: &Config, pipeline: &'c Pipeline) -> &'c str {
     &pipeline.name
 }
 
-/// A source, and the store with the current rows of the tables or keys that its stream covers.
-pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
-
 /// A reader of a source for several pipelines. It cannot exist in this build.
 pub struct Reader(Infallible);
 
@@ -63,7 +60,7 @@ impl Reader {
     /// # Errors
     /// Always. No caller gets here, because no pipeline has a journal.
     pub fn new(_: &Config, _: &Pipeline, _: &str, _: Followed) -> Result<Self> {
-        Err(Error::bug("open a journal: this build has none"))
+        Err(Error::bug("cannot open a journal: this build lacks the feature `journal`"))
     }
 
     /// Fails, because there is no journal.
@@ -71,7 +68,7 @@ impl Reader {
     /// # Errors
     /// Always.
     pub fn alone(_: &Config, _: &Pipeline, _: &str, _: Followed) -> Result<Self> {
-        Err(Error::config("capture: this build of driftless lacks the journal; use one with the feature `journal`"))
+        Err(Error::config("cannot capture a source: this build of driftless lacks the feature `journal`"))
     }
 
     /// Never runs, because no reader exists.

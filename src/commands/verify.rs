@@ -6,14 +6,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::commands::control::{self, Request};
-use crate::commands::copy;
 use crate::commands::outcome::Verified;
-use crate::commands::owner;
 use crate::commands::remote_head::RemoteHead;
 use crate::commands::route::Route;
-use crate::commands::status;
+use crate::commands::run::REPAIR_STOPPED;
 use crate::commands::view::positions;
-use crate::commands::work;
+use crate::commands::{copy, owner, status, work};
 use crate::config::{Config, Pipeline};
 use crate::engine::diff::compare::Difference;
 use crate::engine::diff::verify;
@@ -43,7 +41,7 @@ pub async fn verify(
     show: usize,
 ) -> Result<(Verified, Vec<Sample>)> {
     let begun = Instant::now();
-    let repaired = if repair { Box::pin(mend(config, pipeline, takeover)).await? } else { 0 };
+    let repaired = if repair { Box::pin(repair_copy(config, pipeline, takeover)).await? } else { 0 };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
     let route = Route::open(config, pipeline)?;
     let mut sides = work::sides(&route, pipeline.lag_budget)?;
@@ -55,9 +53,10 @@ pub async fn verify(
     let mut unseen = verdict.refused.clone();
     unseen.extend(route.unseen(true).await?);
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
+    let count = verdict.differences() + rows;
     let verified = Verified {
         name: pipeline.name.clone(),
-        equal: verdict.equal() && rows == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
+        equal: count == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
         live: verdict.live,
         compared: verdict.compared,
         missing: verdict.missing,
@@ -71,26 +70,26 @@ pub async fn verify(
         seconds: begun.elapsed().as_secs_f64(),
     };
     // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
-    let (at, count) = (time(sides.clock.wall()), verified.missing + verified.extra + verified.different);
+    let at = time(sides.clock.wall());
     let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
     route.local.save_differences((count > 0).then_some(&found));
     Ok((verified, verdict.samples))
 }
 
-/// Lets the owner of the pipeline write the differences. That is the running process, or this one if none runs. Returns
-/// the number of repaired rows.
-async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u64> {
+/// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
+/// Otherwise this process claims the pipeline.
+async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting("the running process to compare both sides and repair the copy", repaired).await? {
-        let other = "ask the running process to repair: it runs another version of driftless; restart it";
+        let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
         return answer["repaired"].as_u64().ok_or_else(|| Error::corrupt(other));
     }
     let Some(ownership) = owner::acquire(&route.local)? else {
         return Err(Error::transient(format!(
-            "repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
+            "cannot repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
             route.stream,
-            route.local.taken()
+            route.local.lock_advice()
         )));
     };
     route.keep_lanes().await?;
@@ -108,9 +107,9 @@ async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u6
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }
     let (asked, answer) = oneshot::channel();
-    requests.send(asked).await.map_err(|_| Error::bug("ask for a repair"))?;
+    requests.send(asked).await.map_err(|_| Error::bug("cannot ask for a repair"))?;
     let mut running = std::pin::pin!(work.run(&mut repairs));
-    let gone = || Error::transient("repair: the pipeline stopped before the repair was done; try again");
+    let gone = || Error::transient(REPAIR_STOPPED);
     let tally = tokio::select! {
         result = &mut running => return Err(result.err().unwrap_or_else(gone)),
         answer = answer => answer.map_err(|_| gone())?,
@@ -128,7 +127,7 @@ async fn mend(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u6
             () = waiting("the copy to catch up with the source", whole) => {}
         }
     }
-    stop.send(true).map_err(|_| Error::bug("stop the pipeline that repaired"))?;
+    stop.send(true).map_err(|_| Error::bug("cannot stop the pipeline after the repair"))?;
     running.await?;
     tally.map(|tally| tally.repaired())
 }

@@ -26,11 +26,11 @@ pub struct View {
     pub lag_seconds: Option<f64>,
     /// Number of changes that were read but are not in the destination yet; null if unknown.
     pub lag_changes: Option<u64>,
-    /// The position up to which the destination has everything, per partition.
+    /// For each partition, the position up to which the destination has all changes.
     pub frontier: String,
     /// The newest position of the source, per partition.
     pub head: String,
-    /// Number of heads that the source has reported since the process started.
+    /// How many times the source has reported its newest position since the process started.
     #[serde(default)]
     pub heads: u64,
     /// Epoch under which a process owns the pipeline. Each claim raises it.
@@ -38,7 +38,7 @@ pub struct View {
     /// Why the pipeline is not ready, or what it waits for. Empty otherwise.
     #[serde(default)]
     pub reason: String,
-    /// Number of ranges of the current copy, or of the last one.
+    /// Number of key ranges into which the current or the last copy is divided.
     #[serde(default)]
     pub ranges: usize,
     /// How many of `ranges` are finished.
@@ -105,7 +105,7 @@ pub fn has_been_consistent(status: &Status) -> bool {
     status.consistent || was_consistent(&status.frontier)
 }
 
-/// Returns whether the destination was consistent once, and no other data has replaced the copy since. `frontier` is
+/// Returns whether the copy has ever been consistent, and has not been overwritten with other data since. `frontier` is
 /// the checkpoint that all lanes have passed.
 pub(super) fn was_consistent(frontier: &Checkpoint) -> bool {
     let all = std::slice::from_ref(frontier);
@@ -133,7 +133,7 @@ pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
                 _ if !status.consistent => return Some(because("not consistent yet", &reason(status))),
                 None => return Some("the source's newest position is not known yet".to_owned()),
                 Some(lag) if lag > budget => lag,
-                Some(_) => return status.concern.clone(),
+                Some(_) => return status.problem.clone(),
             };
             format!("{:.1} s behind; `lag_budget` allows {:.1} s", lag.as_secs_f64(), budget.as_secs_f64())
         }
@@ -144,9 +144,9 @@ pub fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
 /// Returns why a pipeline is in its state: what it waits for, what its destination refuses, and what its source warns
 /// of.
 pub fn reason(status: &Status) -> String {
-    let of_sides = [status.refusal.clone(), status.concern.clone()];
+    let of_sides = [status.refusal.clone(), status.problem.clone()];
     let waits = if status.refusal.is_some() || !status.silence.is_zero() { None } else { waits::long(&status.name) };
-    let all = [silence(status), delayed(status), behind(status), Some(status.reason.clone())]
+    let all = [silence(status), topic_lag(status), backlog(status), Some(status.reason.clone())]
         .into_iter()
         .chain(of_sides)
         .chain([waits]);
@@ -154,8 +154,9 @@ pub fn reason(status: &Status) -> String {
     said.join("; ")
 }
 
-/// Returns how far a topic is behind its own source, if that is more than the usual lag of a busy capture.
-fn delayed(status: &Status) -> Option<String> {
+/// Returns a sentence about how far a topic is behind its own source. Returns `None` below five seconds, which is
+/// normal under load.
+fn topic_lag(status: &Status) -> Option<String> {
     let seconds = status.delay.as_secs();
     (seconds >= 5 && status.silence.is_zero())
         .then(|| format!("the topic is {seconds} s behind its source; check the pipeline that fills it"))
@@ -164,8 +165,8 @@ fn delayed(status: &Status) -> Option<String> {
 /// The beginning of the reason while the source does not answer.
 const SILENT: &str = "the source has not answered";
 
-/// Returns how long the source has been silent, and whether the copy has everything that was received. Returns `None`
-/// if the source answers or the pipeline does not run.
+/// Returns a sentence that says how long the source has not answered, and whether the copy has all received changes.
+/// Returns `None` if the source answers or the pipeline does not run.
 fn silence(status: &Status) -> Option<String> {
     if status.silence.is_zero() || matches!(status.state, State::Stopped | State::Standby) {
         return None;
@@ -181,13 +182,14 @@ fn silence(status: &Status) -> Option<String> {
 /// LIMIT: below this lag, a copy counts as up to date. Under load, some changes are always in flight.
 const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Returns what the copy lacks while it catches up, unless it keeps up or the status already has another reason.
-fn behind(status: &Status) -> Option<String> {
-    let is_told = !status.reason.is_empty() || status.refusal.is_some() || !status.silence.is_zero();
+/// Returns a sentence about the changes that the copy still lacks while it catches up. Returns `None` if the lag is
+/// small, or if the status already has another reason.
+fn backlog(status: &Status) -> Option<String> {
+    let has_reason = !status.reason.is_empty() || status.refusal.is_some() || !status.silence.is_zero();
     // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
     let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
     let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
-    if status.state != State::CatchingUp || is_told || is_current {
+    if status.state != State::CatchingUp || has_reason || is_current {
         return None;
     }
     Some(match status.lag_changes {
@@ -229,14 +231,14 @@ mod tests {
         ] {
             assert_eq!(unready(&status(state, consistent, lag), Duration::from_secs(5)).as_deref(), why);
         }
-        let concerned = Status { concern: Some("mend this".into()), ..status(State::Following, true, Some(0)) };
-        assert_eq!(unready(&concerned, Duration::from_secs(5)).as_deref(), Some("mend this"));
-        assert_eq!(View::from(&concerned).reason, "mend this");
-        let late = Status { reason: "catching up".into(), lag: Some(Duration::from_secs(6)), ..concerned };
+        let troubled = Status { problem: Some("fix this".into()), ..status(State::Following, true, Some(0)) };
+        assert_eq!(unready(&troubled, Duration::from_secs(5)).as_deref(), Some("fix this"));
+        assert_eq!(View::from(&troubled).reason, "fix this");
+        let late = Status { reason: "catching up".into(), lag: Some(Duration::from_secs(6)), ..troubled };
         let why = unready(&late, Duration::from_secs(5));
-        assert_eq!(why.as_deref(), Some("6.0 s behind; `lag_budget` allows 5.0 s: catching up; mend this"));
+        assert_eq!(why.as_deref(), Some("6.0 s behind; `lag_budget` allows 5.0 s: catching up; fix this"));
         let refused = Status { refusal: Some("no room".into()), ..late };
-        assert_eq!(View::from(&refused).reason, "catching up; no room; mend this");
+        assert_eq!(View::from(&refused).reason, "catching up; no room; fix this");
     }
 
     #[test]

@@ -38,8 +38,7 @@ pub(super) fn pipeline(
     stop: watch::Receiver<bool>,
 ) -> Result<Pipeline> {
     let sides = sides(route, configured.lag_budget)?;
-    let missing = |what| Error::bug(format!("open {}: no {what}", route.stream));
-    let guard = route.guard(Arc::clone(&sides.clock)).map(Arc::new);
+    let missing = |what| Error::bug(format!("cannot open {}: no {what}", route.stream));
     Ok(Pipeline {
         settings: Settings {
             stream: route.stream.clone(),
@@ -60,7 +59,7 @@ pub(super) fn pipeline(
         sink: sides.sink,
         sink_store: route.sink.followed.clone().ok_or_else(|| missing("store of the destination"))?,
         converter: sides.converter,
-        guard,
+        guard: route.guard().map(Arc::new),
         replaced: replaced(route, configured)?,
         clock: sides.clock,
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
@@ -69,8 +68,8 @@ pub(super) fn pipeline(
     })
 }
 
-/// Returns the object that saves old items when a comparison replaces them. Returns `None` unless the destination holds
-/// an older state of a Teleport cluster: other items are not worth saving.
+/// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Returns
+/// `None` unless the destination holds an older state of a Teleport cluster: other items are not worth saving.
 fn replaced(route: &Route, configured: &Configured) -> Result<Option<Arc<dyn Keep>>> {
     if configured.snapshot != Snapshot::Diff || route.sink.layout != Layout::Teleport {
         return Ok(None);
@@ -84,7 +83,7 @@ fn replaced(route: &Route, configured: &Configured) -> Result<Option<Arc<dyn Kee
 /// # Errors
 /// Bug, if the route was opened without a source, a destination or a store.
 pub(super) fn sides(route: &Route, patience: Duration) -> Result<Sides> {
-    let missing = |what| Error::bug(format!("open {}: no {what}", route.stream));
+    let missing = |what| Error::bug(format!("cannot open {}: no {what}", route.stream));
     Ok(Sides {
         stream: route.stream.clone(),
         source: route.source.source.clone().ok_or_else(|| missing("source"))?,
@@ -111,7 +110,7 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<b
         }
         if !waits {
             waits = true;
-            let (stream, taken) = (status.get().name, local.taken());
+            let (stream, taken) = (status.get().name, local.lock_advice());
             tracing::warn!(%stream, "another process of this machine runs a pipeline of this name; standing by; {taken}");
             status.update(|status| {
                 status.state = State::Standby;

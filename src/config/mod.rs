@@ -26,11 +26,12 @@ use crate::yaml::{Context, Environment, Process, Section, expand};
 pub struct Config {
     /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
     pub pipelines: Vec<Pipeline>,
-    /// The pipelines that copy objects. Both lists together have at least one pipeline, and all names differ.
+    /// The pipelines that copy objects. This list and `pipelines` are never both empty, and no name occurs twice in
+    /// them.
     pub object_pipelines: Vec<ObjectPipeline>,
     /// The directory for journals and local state.
     pub state_dir: PathBuf,
-    /// Bytes of memory for changes in flight, for all of `pipelines` together.
+    /// Bytes of memory for changes in flight. All entries of `pipelines` share this budget.
     pub memory: u64,
     /// The address for `/metrics`, `/livez`, `/readyz` and `/status.json` while `run` is active; `None` if switched
     /// off.
@@ -61,18 +62,18 @@ impl Config {
 
 /// LIMIT: smallest value of `memory` in bytes. With less, the fixed costs of a pipeline (connections, buffers of 16
 /// KiB) leave no room for changes.
-const LEAST_MEMORY: u64 = 16 << 20;
+const MIN_MEMORY: u64 = 16 << 20;
 /// LIMIT: bytes of memory for the objects of one pipeline. That is six parts of large objects in flight.
-const MOST_FOR_OBJECTS: u64 = 48 << 20;
+const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
 pub fn load(path: &Path) -> Result<Config> {
     let text = expand::read_text(path)
-        .map_err(|why| Error::config(format!("read configuration {}: {why}", path.display())))?;
+        .map_err(|why| Error::config(format!("cannot read configuration {}: {why}", path.display())))?;
     let mut config = parse(&path.display().to_string(), &text, &Process)?;
     // A pipe (`-c <(…)`, `-c /dev/stdin`) has no directory to resolve `state_dir` against.
-    if !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|handed| path.starts_with(handed)) {
+    if !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|pipe| path.starts_with(pipe)) {
         let beside = path.parent().unwrap_or(Path::new("")).join(&config.state_dir);
         // Keep a `state_dir` that exists only in the current directory: it may hold a journal.
         if beside.is_dir() || !config.state_dir.is_dir() {
@@ -84,15 +85,15 @@ pub fn load(path: &Path) -> Result<Config> {
 
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
-pub fn parse(file: &str, text: &str, outside: &dyn Environment) -> Result<Config> {
-    let context = Context { file, outside, notes: RefCell::default() };
+pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
+    let context = Context { file, environment, notes: RefCell::default() };
     let tree = tree::parse(file, text)?;
     let top = Section::new(&context, "", &tree)?;
     let mut collector = Collector::default();
     collector.read(&top)?;
     match top.own("pipelines") {
         None => collector.add(&top)?,
-        Some(list) => read_pipeline_list(&context, &top, list, &mut collector)?,
+        Some(list) => read_pipeline_list(&top, list, &mut collector)?,
     }
     top.finish()?;
     let (mut pipelines, mut object_pipelines) = (collector.pipelines, collector.object_pipelines);
@@ -100,7 +101,7 @@ pub fn parse(file: &str, text: &str, outside: &dyn Environment) -> Result<Config
     pipeline::fill_shares(&mut pipelines);
     objects::check_announced_by(file, &object_pipelines, &pipelines)?;
     let memory = collector.memory.unwrap_or(256 << 20);
-    let share = MOST_FOR_OBJECTS.min(memory / (pipelines.len() + object_pipelines.len()) as u64);
+    let share = MAX_OBJECT_MEMORY.min(memory / (pipelines.len() + object_pipelines.len()) as u64);
     object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
     let config = Config {
         memory: memory - share * object_pipelines.len() as u64,
@@ -116,32 +117,24 @@ pub fn parse(file: &str, text: &str, outside: &dyn Environment) -> Result<Config
     let names = config.names();
     if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
         let name = Slice::pipeline(name);
-        return Err(Error::config(format!(
-            "read {file}: two pipelines are called `{name}`; give each a `name` of its own"
-        )));
+        let what = format!("cannot read {file}: two pipelines are called `{name}`; give each a `name` of its own");
+        return Err(Error::config(what));
     }
     Ok(config)
 }
 
-fn read_pipeline_list(
-    context: &Context<'_>,
-    top: &Section<'_>,
-    list: &tree::Node,
-    collector: &mut Collector,
-) -> Result<()> {
+fn read_pipeline_list(top: &Section<'_>, list: &tree::Node, collector: &mut Collector) -> Result<()> {
     let Value::List(nodes) = &list.value else {
         return Err(top.wrong("pipelines", format!("must be a list of pipelines, found {}", list.value.name())));
     };
     if nodes.is_empty() {
         return Err(top.wrong("pipelines", "is empty; each pipeline has at least `src` and `dst`"));
     }
-    for key in ["name", "src", "dst"] {
-        if top.has(key) {
-            return Err(top.wrong(key, "cannot be set beside `pipelines`; move it into a pipeline of that list"));
-        }
+    if let Some(key) = ["name", "src", "dst"].into_iter().find(|key| top.has(key)) {
+        return Err(top.wrong(key, "cannot be set beside `pipelines`; move it into a pipeline of that list"));
     }
     for node in nodes {
-        let section = Section::new(context, "pipelines", node)?.or_else(top);
+        let section = Section::new(top.context, "pipelines", node)?.or_else(top);
         collector.read(&section)?;
         collector.add(&section)?;
         section.finish()?;
@@ -174,39 +167,29 @@ impl Collector {
         if state_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             return Err(section.wrong("state_dir", "is empty; it must be a directory"));
         }
-        merge_process_key(section, "state_dir", &mut self.state_dir, state_dir)?;
-        merge_process_key(section, "memory", &mut self.memory, section.size("memory", LEAST_MEMORY)?)?;
-        merge_process_key(section, "listen", &mut self.listen, listen(section)?)
+        merge_key(section, "state_dir", &mut self.state_dir, state_dir)?;
+        merge_key(section, "memory", &mut self.memory, section.size("memory", MIN_MEMORY)?)?;
+        merge_key(section, "listen", &mut self.listen, listen(section)?)
     }
 }
 
-fn merge_process_key<T: PartialEq>(
-    section: &Section<'_>,
-    key: &str,
-    all: &mut Option<T>,
-    one: Option<T>,
-) -> Result<()> {
-    match (&all, one) {
-        (_, None) => Ok(()),
-        (Some(known), Some(one)) if *known != one => Err(section
-            .wrong(key, "differs between pipelines, but the process has only one; set it once at the top of the file")),
-        (_, Some(one)) => {
-            *all = Some(one);
-            Ok(())
-        }
+/// Stores the `value` of a process-wide key in `merged`. Fails if an earlier section has set another value.
+fn merge_key<T: PartialEq>(section: &Section<'_>, key: &str, merged: &mut Option<T>, value: Option<T>) -> Result<()> {
+    let Some(value) = value else { return Ok(()) };
+    if merged.as_ref().is_some_and(|earlier| *earlier != value) {
+        let what = "differs between pipelines, but applies to the whole process; set it once at the top of the file";
+        return Err(section.wrong(key, what));
     }
+    *merged = Some(value);
+    Ok(())
 }
 
 fn listen(section: &Section<'_>) -> Result<Option<Option<SocketAddr>>> {
     if let Some(tree::Node { value: Value::Bool(false), .. }) = section.node("listen") {
         return Ok(Some(None));
     }
-    match section.text("listen")? {
-        None => Ok(None),
-        Some(text) => {
-            let address = text.replace("localhost:", "127.0.0.1:");
-            let expected = "must be an address and a port such as 127.0.0.1:9464, or false to serve nothing";
-            address.parse().map(|address| Some(Some(address))).map_err(|_| section.wrong("listen", expected))
-        }
-    }
+    let Some(text) = section.text("listen")? else { return Ok(None) };
+    let address = text.replace("localhost:", "127.0.0.1:");
+    let expected = "must be an address and a port such as 127.0.0.1:9464, or false to serve nothing";
+    address.parse().map(|address| Some(Some(address))).map_err(|_| section.wrong("listen", expected))
 }

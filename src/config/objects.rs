@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::pipeline::{Pipeline, read_name};
+use crate::config::pipeline::{Pipeline, read_name, read_parallel};
 use crate::error::{Error, Result};
 use crate::objects::layout::Layout;
 use crate::objects::settings::{Settings, TYPE};
@@ -17,9 +17,9 @@ pub struct ObjectPipeline {
     pub src: Settings,
     /// The destination.
     pub dst: Settings,
-    /// The pipeline whose audit events announce new recordings.
+    /// The name of a pipeline that copies audit events. Its upload events tell this pipeline about new recordings.
     pub announced_by: Option<String>,
-    /// Time between two full listings. If `None`, the layout decides.
+    /// Time between two full listings. `None`: the default for the layout.
     pub list_every: Option<Duration>,
     /// Number of objects that are copied at a time.
     pub parallel: usize,
@@ -33,21 +33,16 @@ pub struct ObjectPipeline {
 
 /// Returns whether `src` or `dst` in `section` has `type: objects`.
 pub(super) fn has_object_side(section: &Section<'_>) -> Result<bool> {
-    for side in ["src", "dst"] {
-        if side_type(section, side)?.as_deref() == Some(TYPE) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    Ok(holds_objects(section, "src")? || holds_objects(section, "dst")?)
 }
 
-fn side_type(section: &Section<'_>, side: &'static str) -> Result<Option<String>> {
-    section.section(side)?.map_or(Ok(None), |keys| keys.text("type"))
+fn holds_objects(section: &Section<'_>, side: &'static str) -> Result<bool> {
+    Ok(section.section(side)?.map_or(Ok(None), |keys| keys.text("type"))?.as_deref() == Some(TYPE))
 }
 
 fn side(section: &Section<'_>, side: &'static str) -> Result<Settings> {
     match section.section(side)? {
-        Some(keys) if side_type(section, side)?.as_deref() == Some(TYPE) => Settings::read(keys),
+        Some(keys) if holds_objects(section, side)? => Settings::read(keys),
         _ => Err(section.wrong(side, "must have `type: objects` and a `uri`, like the other side")),
     }
 }
@@ -69,13 +64,12 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
     if list_every.is_some_and(|every| every < Duration::from_secs(1)) {
         return Err(section.wrong("list_every", "must be at least 1s"));
     }
-    // LIMIT: each object in flight has a connection to each side.
-    let parallel = section.number("parallel", i64::MIN, 1024)?.unwrap_or(16).max(1);
+    let parallel = read_parallel(section, 16)?;
     Ok(ObjectPipeline {
         name: read_name(section, || TYPE.to_owned())?,
         announced_by,
         list_every,
-        parallel: usize::try_from(parallel).expect("a number from 1 to 1024 fits"),
+        parallel,
         max_rate: section.size("max_rate", 1 << 20)?,
         memory: 0,
         // A large recording, or a listing, may take minutes.
@@ -94,8 +88,8 @@ pub(super) fn check_announced_by(file: &str, objects: &[ObjectPipeline], others:
     match objects.iter().find(|one| one.announced_by.as_ref().is_some_and(|name| !announces(name))) {
         None => Ok(()),
         Some(one) => Err(Error::config(format!(
-            "read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit` or `layout: \
-             audit_log`",
+            "cannot read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit` or \
+             `layout: audit_log`",
             one.name
         ))),
     }

@@ -79,9 +79,9 @@ pub enum Enabled {
 /// When a source may forget a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ack {
-    /// Once the sink has the change.
+    /// The source may forget a change once the sink has it.
     Sink,
-    /// Once the journal has the change.
+    /// The source may forget a change once the journal has it.
     Journal,
 }
 
@@ -103,14 +103,13 @@ pub enum Lanes {
     Fixed(u16),
 }
 
-/// LIMIT: longest name of a pipeline. A replication slot's name can have 63 characters, of which `driftless_` takes
-/// ten.
+/// LIMIT: longest name of a pipeline. Its replication slot is called `driftless_<name>`, in at most 63 characters.
 const MAX_NAME: usize = 50;
-/// LIMIT: largest value of `parallel`, the number of connections to source and sink during the copy. PostgreSQL allows
-/// 100 connections in all by default.
+/// LIMIT: largest value of `parallel`. Each concurrent request or object needs a connection to each side. PostgreSQL
+/// allows 100 connections in all by default.
 const MAX_PARALLEL: i64 = 1024;
 
-/// Reads the keys of a pipeline. The caller also reads its own keys from the section, and then refuses unknown keys.
+/// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
 pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     let src = side::read(section, Side::Source)?;
     let dst = side::read(section, Side::Sink)?;
@@ -127,16 +126,13 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     if src.is_topic() && !rules.rename.is_empty() {
         return Err(section.wrong("rename", "would move keys to other partitions; rename them in the capture"));
     }
-    // Like Teleport, treat 0 and less as 1.
-    let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?.unwrap_or(4).max(1);
+    let snapshots = [("copy", Snapshot::Copy), ("diff", Snapshot::Diff)];
     Ok(Pipeline {
         name,
-        parallel: usize::try_from(parallel).expect("a number from 1 to 1024 fits"),
+        parallel: read_parallel(section, 4)?,
         force: section.boolean("force")?.unwrap_or(false),
         prune: section.boolean("prune")?.unwrap_or(false),
-        snapshot: section
-            .choice("snapshot", &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)])?
-            .unwrap_or(Snapshot::Copy),
+        snapshot: section.choice("snapshot", &snapshots)?.unwrap_or(Snapshot::Copy),
         journal,
         max_retained: section.size("max_retained", 64 << 20)?.unwrap_or(20 << 30),
         manage: manage(section)?,
@@ -164,8 +160,21 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
         Some(_) => section.text("name")?.unwrap_or_default(),
         None => default(),
     };
-    valid_name(&name).map_err(|why| section.wrong("name", why))?;
-    Ok(name)
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() <= MAX_NAME && name.chars().all(is_plain) {
+        return Ok(name);
+    }
+    let what = format!(
+        "must begin with a letter or digit, and have at most {MAX_NAME} characters: letters, digits, `-`, `_`, `.`; \
+         driftless names files and slots after it"
+    );
+    Err(section.wrong("name", what))
+}
+
+/// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
+pub(super) fn read_parallel(section: &Section<'_>, default: i64) -> Result<usize> {
+    let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?.unwrap_or(default).max(1);
+    Ok(usize::try_from(parallel).expect("a number from 1 to 1024 fits"))
 }
 
 fn default_name(src: &dyn Settings, dst: &dyn Settings) -> String {
@@ -186,37 +195,25 @@ impl Pipeline {
     }
 }
 
-fn valid_name(name: &str) -> Result<(), String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if begins && name.len() <= MAX_NAME && name.chars().all(plain) {
-        return Ok(());
-    }
-    Err(format!(
-        "must begin with a letter or digit, and have at most {MAX_NAME} characters: letters, digits, `-`, `_`, `.`; \
-         driftless names files and slots after it"
-    ))
-}
-
 fn check_sides(section: &Section<'_>, src: &dyn Settings, dst: &dyn Settings) -> Result<()> {
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }
     if src.is_topic() && dst.is_topic() {
-        return Err(section.wrong("dst", "is a topic, like `src`; capture the original source into each topic"));
+        return Err(section.wrong("dst", "cannot be a topic if `src` is one; use the original source as `src`"));
     }
     let has_topic = src.is_topic() || dst.is_topic();
     if src.layout() == Layout::Raw && !src.is_audit() && !has_topic && src.backend() != dst.backend() {
         let what = format!(
-            "are of different types ({} and {}), but `layout: raw` copies only between two of the same type; leave \
-             `layout` out to copy Teleport's items",
+            "`src` and `dst` are of different types ({} and {}), but `layout: raw` copies only between two of the same \
+             type; leave `layout` out to copy Teleport's items",
             src.backend(),
             dst.backend()
         );
-        return Err(section.context.error(section.line_of("src"), format!("`src` and `dst` {what}")));
+        return Err(section.context.error(section.line_of("src"), what));
     }
-    if let Some(place) = src.same_place(dst) {
-        let what = format!("`src` and `dst` are the same {place}; choose another destination");
+    if let Some(store) = src.same_store(dst) {
+        let what = format!("`src` and `dst` are the same {store}; choose another destination");
         return Err(section.context.error(section.line_of("dst"), what));
     }
     Ok(())
@@ -234,9 +231,7 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
         key: None,
         old_keys: Vec::new(),
     };
-    let Some(keys) = section.section("journal")? else {
-        return Ok(journal);
-    };
+    let Some(keys) = section.section("journal")? else { return Ok(journal) };
     let (on, off) = (Enabled::On, Enabled::Off);
     let words = [("auto", Enabled::Auto), ("true", on), ("false", off), ("on", on), ("off", off)];
     journal.enabled = keys.choice("enabled", &words)?.unwrap_or(Enabled::Auto);
@@ -265,9 +260,7 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
 
 fn manage(section: &Section<'_>) -> Result<Manage> {
     let mut manage = Manage { slot: true, publication: true, stream: false };
-    let Some(keys) = section.section("manage")? else {
-        return Ok(manage);
-    };
+    let Some(keys) = section.section("manage")? else { return Ok(manage) };
     manage.slot = keys.boolean("slot")?.unwrap_or(manage.slot);
     manage.publication = keys.boolean("publication")?.unwrap_or(manage.publication);
     manage.stream = keys.boolean("stream")?.unwrap_or(manage.stream);
@@ -284,41 +277,34 @@ fn one_lane(src: &dyn Settings, journal: &Journal) -> Option<&'static str> {
 }
 
 fn lanes(section: &Section<'_>) -> Result<Lanes> {
-    match section.node("lanes") {
-        Some(node) if node.is_text("auto") => Ok(Lanes::Auto),
-        None => Ok(Lanes::Auto),
-        // LIMIT: each lane is a connection and a thread. More than 64 would mostly wait for locks in the sink.
-        Some(_) => match section.number("lanes", 1, 64) {
-            Ok(lanes) => Ok(lanes.and_then(|n| u16::try_from(n).ok()).map_or(Lanes::Auto, Lanes::Fixed)),
-            Err(_) => Err(section.wrong("lanes", "must be `auto` or a whole number from 1 to 64")),
-        },
+    if section.node("lanes").is_some_and(|node| node.is_text("auto")) {
+        return Ok(Lanes::Auto);
     }
+    // LIMIT: each lane is a connection and a thread. More than 64 would mostly wait for locks in the sink.
+    let lanes = section.number("lanes", 1, 64);
+    let lanes = lanes.map_err(|_| section.wrong("lanes", "must be `auto` or a whole number from 1 to 64"))?;
+    Ok(lanes.and_then(|n| u16::try_from(n).ok()).map_or(Lanes::Auto, Lanes::Fixed))
 }
 
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
 pub(super) fn fill_shares(pipelines: &mut [Pipeline]) {
-    let shares = |pipeline: &Pipeline| {
-        let mates = pipelines.iter().filter(|other| other.src.equals(&*pipeline.src));
-        mates.map(|mate| mate.name.clone()).collect::<Vec<_>>()
-    };
-    let all: Vec<_> = pipelines.iter().map(shares).collect();
-    for (pipeline, shares) in pipelines.iter_mut().zip(all) {
-        pipeline.shares = shares;
+    for index in 0..pipelines.len() {
+        let same_source = pipelines.iter().filter(|other| other.src.equals(&*pipelines[index].src));
+        let names = same_source.map(|other| other.name.clone()).collect();
+        pipelines[index].shares = names;
     }
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.
 pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
-        if let Some(earlier) =
-            pipelines[..i].iter().find(|one| one.src.equals(&*later.src) && one.journal != later.journal)
-        {
-            let (one, other) = (&earlier.name, &later.name);
-            let what = format!(
-                "`{one}` and `{other}` read the same source and share its journal, but their `journal` settings \
-                 differ; set `journal` once at the top of the file, or make both equal"
-            );
-            return Err(Error::config(format!("read {file}: {what}")));
+        let conflicts = |earlier: &&Pipeline| earlier.src.equals(&*later.src) && earlier.journal != later.journal;
+        if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
+            return Err(Error::config(format!(
+                "cannot read {file}: `{}` and `{}` read the same source and share its journal, but their `journal` \
+                 settings differ; set `journal` once at the top of the file, or make both equal",
+                earlier.name, later.name
+            )));
         }
     }
     Ok(())

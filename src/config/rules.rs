@@ -10,9 +10,9 @@ use crate::yaml::section::Scalar;
 
 /// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
 pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
+    let keys = ["exclude", "include", "drop", "profile", "rename", "replace"];
     if src.layout() == Layout::Raw
-        && let Some(key) =
-            ["exclude", "include", "drop", "profile", "rename", "replace"].into_iter().find(|key| section.says(key))
+        && let Some(key) = keys.into_iter().find(|key| section.has_value(key))
     {
         if src.is_audit() {
             return Err(section.wrong(key, "works only with Teleport's keys; `layout: audit` copies every event"));
@@ -25,27 +25,27 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
         include: section.texts("include")?.unwrap_or_default(),
         exclude: section.texts("exclude")?.unwrap_or_default(),
         drop: classes(section)?,
-        profile: profile(section)?,
+        profile: section.choice("profile", &Profile::ALL.map(|profile| (profile.name(), profile)))?,
         ..Rules::default()
     };
     rules.check().map_err(|(key, what)| section.wrong(key, what))?;
     for entry in section.sections("rename")?.unwrap_or_default() {
         let from = entry.required("from", "the prefix at the source")?;
         rules.rename.push(Rename { from, to: entry.required("to", "the prefix at the destination")? });
-        check_newest_rule(section, &entry, &rules)?;
+        check_newest_rule(&entry, &rules)?;
         entry.finish()?;
     }
     for entry in section.sections("replace")?.unwrap_or_default() {
         rules.replace.push(replace(&entry)?);
-        check_newest_rule(section, &entry, &rules)?;
+        check_newest_rule(&entry, &rules)?;
         entry.finish()?;
     }
     Ok(rules)
 }
 
 /// Fails if the newest rule contradicts an earlier one. The error names the line of `entry`, which has the newest rule.
-fn check_newest_rule(section: &Section<'_>, entry: &Section<'_>, rules: &Rules) -> Result<()> {
-    rules.check().map_err(|(key, what)| section.context.error(entry.line, format!("`{key}` {what}")))
+fn check_newest_rule(entry: &Section<'_>, rules: &Rules) -> Result<()> {
+    rules.check().map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
 }
 
 fn classes(section: &Section<'_>) -> Result<Vec<Class>> {
@@ -57,10 +57,6 @@ fn classes(section: &Section<'_>) -> Result<Vec<Class>> {
         })
     };
     named.iter().map(class).collect()
-}
-
-fn profile(section: &Section<'_>) -> Result<Option<Profile>> {
-    section.choice("profile", &Profile::ALL.map(|profile| (profile.name(), profile)))
 }
 
 fn replace(entry: &Section<'_>) -> Result<Replace> {

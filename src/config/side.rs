@@ -1,4 +1,4 @@
-//! Reads `src` and `dst`: which backend a side has. The backend itself reads the other keys.
+//! Reads the key `type` of `src` and `dst`, which selects the backend. The backend itself reads the other keys.
 //!
 //! For a type that is known but not supported, this file checks the keys and then refuses the type.
 
@@ -20,21 +20,19 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side) -> Result<Arc<dyn Setting
         return Err(pipeline.context.error(pipeline.line, what));
     };
     let keys = Section::new(pipeline.context, name, node)?;
-    let wanted = keys.required("type", &types())?;
+    let kind = keys.required("type", &types())?;
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
     keys.accept(&["audit_events_uri", "audit_sessions_uri", "audit_retention_period"]);
-    let is_wanted = |name: &str| name == wanted;
-    if let Some(backend) = ALL.iter().find(|one| is_wanted(one.backend.0) || one.aliases.iter().copied().any(is_wanted))
-    {
+    if let Some(backend) = ALL.iter().find(|one| one.backend.0 == kind || one.aliases.contains(&kind.as_str())) {
         return (backend.read)(keys, side);
     }
-    let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| is_wanted(name)) else {
+    let Some((_, known)) = UNSUPPORTED.iter().find(|(name, _)| *name == kind) else {
         let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
         let what = format!("is not a type of store that driftless knows; it must be {}{lacking}", types());
         return Err(keys.wrong("type", what));
     };
     keys.accept(known);
-    let what = format!("is {wanted}, which this version of driftless cannot replicate; it must be {}", types());
+    let what = format!("is {kind}, which this version of driftless cannot replicate; it must be {}", types());
     let refused = keys.wrong("type", what);
     keys.finish()?;
     Err(refused)

@@ -90,8 +90,8 @@ pub fn text(bytes: &[u8]) -> Value {
     }
 }
 
-/// Shows key-value items in the columns `key`, `value`, `expires` and `revision`. Holds the function that decodes a
-/// body.
+/// Shows key-value items in the columns `key`, `value`, `expires` and `revision`. The field is the backend's function
+/// that decodes a body.
 pub struct ItemColumns(pub fn(&[u8]) -> Result<Item>);
 
 impl Columns for ItemColumns {
@@ -114,7 +114,8 @@ impl Columns for ItemColumns {
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(Error::config(
-            "write an item: the source left out its unchanged value; run `alter table kv replica identity full` there",
+            "cannot write an item: the source left out its unchanged value; run `alter table kv replica identity full` \
+             there",
         ))
     }
 }

@@ -26,7 +26,7 @@ use crate::engine::preflight;
 use crate::engine::report;
 use crate::engine::status::State;
 use crate::error::{Error, Fault, Result};
-use crate::model::{Checkpoint, Claim, Micros, Scope, StreamRecord};
+use crate::model::{Checkpoint, Claim, Micros, PartitionId, Position, Scope, StreamRecord};
 use crate::pool::Pool;
 use crate::sink::Writer;
 use crate::source::Fut;
@@ -35,7 +35,8 @@ use crate::telemetry::waits::waiting;
 /// How often the session asks for the source's head and updates the status.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
-/// How long the session waits for another change if the source no longer answers requests for its head.
+/// If the source no longer answers requests for its head, the session waits this long for another change before it
+/// fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
@@ -76,10 +77,10 @@ pub(crate) enum Event<T> {
 }
 
 impl<'a> ClaimedLanes<'a> {
-    /// Stops the lanes and waits for them, so that none still retries when the next session claims it. Returns
-    /// `result`, the result of the session. If the session failed only because a lane had ended, returns that lane's
-    /// error instead.
-    pub(crate) async fn ended<T>(&mut self, result: Result<T>) -> Result<T> {
+    /// Stops the lanes and waits for them, so that no lane is still retrying a commit when the next session starts.
+    /// Returns `result`, the result of the session. If the session failed only because a lane had ended, returns that
+    /// lane's error instead.
+    pub(crate) async fn shut_down<T>(&mut self, result: Result<T>) -> Result<T> {
         self.signals.end();
         self.dispatcher.close();
         let mut first = None;
@@ -108,11 +109,11 @@ impl<'a> ClaimedLanes<'a> {
         let pool = Pool::for_memory(settings.memory);
         let mut claimed = Vec::new();
         for lane in 0..scope.lanes {
-            let seen = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
+            let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
             let (stream, owner, scope) = (settings.stream.clone(), settings.owner.clone(), scope.clone());
             let lanes = record.as_ref().filter(|r| r.owner != settings.owner && !settings.takeover).map(|r| &r.lanes);
-            let still = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
-            let claim = Claim { stream, lane, owner, scope, seen, still, foreign };
+            let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
+            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign };
             claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
         }
         if let Some(guard) = &pipeline.guard {
@@ -132,17 +133,14 @@ impl<'a> ClaimedLanes<'a> {
         let limits = pipeline.sink.limits();
         let running = FuturesUnordered::new();
         let (mut inboxes, mut done) = (Vec::new(), Vec::new());
-        for (number, (record, writer)) in claimed.into_iter().enumerate() {
-            let number = u16::try_from(number).expect("lanes are counted in 16 bits");
+        for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
             let (feeder, work) = inbox(2 * pool.count() + 64);
-            let published = Progress::default();
             let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, pipeline.clock.now());
-            let runner =
-                Self::runner(pipeline, (number, record.epoch), lane, writer, work, published.clone(), &signals);
+            let runner = Self::runner(pipeline, number, record.epoch, lane, writer, work, &signals);
+            done.push(runner.done.clone());
             running.push(pipeline.host.start(format!("lane-{number}"), runner));
             inboxes.push(feeder);
-            done.push(published);
         }
         let frontier = Frontier::new(done, Checkpoint::meet(&checkpoints));
         let claimed = ClaimedLanes {
@@ -166,11 +164,11 @@ impl<'a> ClaimedLanes<'a> {
 
     fn runner(
         pipeline: &Pipeline,
-        (number, epoch): (u16, u64),
+        number: u16,
+        epoch: u64,
         lane: Lane,
         writer: Box<dyn Writer>,
         inbox: Inbox,
-        done: Progress,
         signals: &Signals,
     ) -> Runner {
         let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
@@ -187,17 +185,29 @@ impl<'a> ClaimedLanes<'a> {
                 sink_store: Arc::clone(&pipeline.sink_store),
             },
             staged: Staged::default(),
-            done,
+            done: Progress::default(),
             signals: signals.clone(),
-            beat: Heartbeat::new(sink, stream.clone(), number, epoch, Arc::clone(&clock)),
+            heartbeat: Heartbeat::new(sink, stream.clone(), number, epoch, Arc::clone(&clock)),
             clock,
             published: 0,
             split: None,
         }
     }
 
+    /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Waits for these commits.
+    pub(crate) async fn mark(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<()> {
+        let seq = self.dispatcher.mark(forget, upto)?;
+        self.wait_until_durable(seq).await
+    }
+
+    /// Makes the lanes commit everything that they have received. Waits for these commits.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.dispatcher.flush()?;
+        self.wait_until_durable(self.dispatcher.frontier().last_seq()).await
+    }
+
     /// Waits until the dispatch `seq` and all earlier ones are durable in every lane.
-    pub(crate) async fn passed(&mut self, seq: u64) -> Result<()> {
+    pub(crate) async fn wait_until_durable(&mut self, seq: u64) -> Result<()> {
         loop {
             self.dispatcher.advance();
             if self.dispatcher.frontier().has_passed(seq) {
@@ -256,24 +266,23 @@ impl<'a> ClaimedLanes<'a> {
     }
 
     pub(crate) fn publish(&mut self, now: Duration) {
-        let frontier = self.dispatcher.frontier();
-        let lag = self.pipeline.status.lag().lag(now, frontier.checkpoint());
+        let (pipeline, frontier) = (self.pipeline, self.dispatcher.frontier());
+        let lag = pipeline.status.lag().lag(now, frontier.checkpoint());
         let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
-        let complete =
-            self.pipeline.status.lag().age(now).map(|age| self.pipeline.clock.wall() - age.as_micros() as Micros);
-        let (silence, passed) = (self.pipeline.status.lag().silence(now), frontier.has_passed(self.newest.0));
-        // A journal opens even if its source is unreachable. So after a silence, expect more changes only if some have
-        // arrived.
+        let complete = pipeline.status.lag().age(now).map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
+        let (silence, passed) = (pipeline.status.lag().silence(now), frontier.has_passed(self.newest.0));
+        // An open stream does not prove that the source is reachable, because a journal opens without its source. So if
+        // the source is silent, expect more changes only if this session has already received some.
         let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
         let drained = if may_arrive { !self.is_busy() } else { passed };
-        let status = self.pipeline.status.update(|status| {
+        let status = pipeline.status.update(|status| {
             (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
             status.silence = if status.counts_silence { silence } else { Duration::ZERO };
             status.changes = changes;
             status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
-            status.concern = self.pipeline.source.concern();
+            status.problem = pipeline.source.problem();
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
@@ -282,8 +291,8 @@ impl<'a> ClaimedLanes<'a> {
         report::status(&self.gauges, &status);
     }
 
-    /// Handles the result of a request for the source's head. If the source did not answer, fails the session, but only
-    /// after changes have stopped arriving and all are durable in the sink.
+    /// Handles the result of a request for the source's head. If the request has failed, so does the session. A
+    /// recoverable error is ignored while changes still arrive or are not yet durable in the sink.
     fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
         self.head = None;
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
@@ -302,8 +311,8 @@ impl<'a> ClaimedLanes<'a> {
         Ok(())
     }
 
-    /// Returns `answer`, the result of a request to the source. Returns `None` instead if the source did not answer
-    /// while the session still has work to finish.
+    /// Ignores a recoverable error of the source while the session still receives or writes changes, and returns `None`
+    /// then. Otherwise passes on `answer`, the result of a request to the source.
     pub(crate) fn unless_busy<T>(&self, answer: Result<T>) -> Result<Option<T>> {
         match answer {
             Err(error) if error.fault().is_recoverable() && self.is_busy() => Ok(None),
@@ -322,8 +331,7 @@ impl<'a> ClaimedLanes<'a> {
         !self.dispatcher.frontier().has_passed(last) || self.pipeline.clock.now() < since + IDLE_TIMEOUT
     }
 
-    /// Publishes a new state and the reason for it.
-    pub(crate) fn state(&self, state: State, reason: &str) {
+    pub(crate) fn set_state(&self, state: State, reason: &str) {
         self.pipeline.status.update(|status| {
             status.state = state;
             status.consistent &= !matches!(state, State::Snapshot | State::Gap);
@@ -364,6 +372,6 @@ async fn answer(head: &mut Option<(Duration, Fut<'_, Checkpoint>)>) -> Result<(D
 fn lane_ended(ended: Option<Result<()>>) -> Error {
     match ended {
         Some(Err(error)) => error,
-        Some(Ok(())) | None => Error::bug("run the lanes: a lane has ended before its work was done"),
+        Some(Ok(())) | None => Error::bug("cannot run the lanes: a lane has ended before its work was done"),
     }
 }

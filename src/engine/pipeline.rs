@@ -43,8 +43,9 @@ pub struct Settings {
     /// writes or removes only the differences. With `force` the destination may also hold keys that do not belong to
     /// the stream.
     pub starts_with_diff: bool,
-    /// Whether to replace the copy even if it came from another source, or if the source is empty now. Applies until
-    /// the copy is consistent. After a later gap, the operator must set it again.
+    /// Whether to replace the copy even if it came from another source, or if the source is empty now
+    /// (`--replace-copy`). The permission ends once the copy is consistent, so a later gap needs a new start with this
+    /// option.
     pub replace_copy: bool,
     /// Whether to claim the stream without waiting for its current owner.
     pub takeover: bool,
@@ -52,7 +53,7 @@ pub struct Settings {
 
 /// Saves rows of the sink that a comparison is about to overwrite or remove.
 pub trait Keep: Send + Sync {
-    /// Saves the rows of `rows` with these indices. Returns when they are on the disk.
+    /// Saves the rows of `rows` with these indices. Returns when the rows are on the disk.
     ///
     /// # Errors
     /// Transient, if they cannot be written.
@@ -78,7 +79,7 @@ pub struct Pipeline {
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
     /// if the user allows such writes.
     pub guard: Option<Arc<Guard>>,
-    /// Saves the rows that a comparison overwrites or removes. `None` if the sink holds no older state of a cluster.
+    /// Saves the rows that a comparison overwrites or removes. Set only for a Teleport cluster with `snapshot: diff`.
     pub replaced: Option<Arc<dyn Keep>>,
     /// The clock.
     pub clock: Arc<dyn Clock>,
@@ -96,15 +97,14 @@ impl Pipeline {
         self.settings.replace_copy && !self.status.get().is_settled
     }
 
-    /// Returns the number of lanes to claim. This is the configured number, or the recorded one if the lanes must not
-    /// change now (invariant 3). A takeover keeps the recorded number, because the previous owner may still advance its
-    /// lanes.
+    /// Returns the number of lanes to claim: the configured number if it may change now, otherwise the number in
+    /// `record` (invariant 3 in `ARCHITECTURE.md`). It must not change in a takeover, because the previous owner may
+    /// still advance its lanes.
     pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
         let Settings { scope, owner, takeover, .. } = &self.settings;
         let Some(record) = record else { return scope.lanes };
-        let lanes: Vec<_> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
         let may_move = *takeover && record.owner != *owner;
-        if may_move || !plan::may_change_lane_count(&lanes) { record.scope.lanes } else { scope.lanes }
+        if may_move || !plan::may_change_lane_count(&record.checkpoints()) { record.scope.lanes } else { scope.lanes }
     }
 
     /// Returns whether the pipeline was told to stop.

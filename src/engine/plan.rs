@@ -46,7 +46,7 @@ pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
     StreamMark::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
 
-/// Returns whether the lanes have the mark of [`cloned`] for this scope, with any digest of keys.
+/// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
 pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
     marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Cloned(keys) if keys.starts_with(&scope)))
@@ -57,8 +57,9 @@ pub fn source(identity: &str) -> PartitionId {
     StreamMark::Source(&hashed(identity)).id()
 }
 
-/// Returns whether the copy may come from the source with this `identity`. Earlier releases did not record the
-/// identity. Then the partition names decide, because with some sources they begin with the identity.
+/// Returns whether the copy may come from the source `identity`. False means that the checkpoints name another source.
+/// Earlier releases did not record the identity. Then this function looks for it in the partition names, which contain
+/// it in some backends.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
         return lanes.iter().any(|lane| lane.names(&source(identity)));
@@ -125,7 +126,7 @@ pub fn generation(lanes: &[Checkpoint]) -> u64 {
     newest(lanes, WalkId::Snapshot)
 }
 
-/// Returns the number of the newest `clone` in any lane, or 0 if there is none.
+/// Returns the highest number of a `clone` run in the lanes' checkpoints, or 0 if there is none.
 pub fn newest_clone(lanes: &[Checkpoint]) -> u64 {
     newest(lanes, WalkId::Clone)
 }
@@ -142,7 +143,7 @@ fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (StreamMark<'_>, &Positio
     lanes.iter().flat_map(Checkpoint::marks)
 }
 
-/// Returns whether a copy was ever started under this checkpoint, so that the sink may hold rows that the source no
+/// Returns whether the checkpoint shows that a copy was started. If so, the sink may hold rows that the source no
 /// longer has.
 fn has_data(checkpoint: &Checkpoint) -> bool {
     checkpoint.marks().any(|(mark, position)| match (mark, mark.walk()) {

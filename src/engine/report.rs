@@ -18,7 +18,7 @@ pub struct LaneReport {
     status: Shared,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
-    /// Numbers of items that were left out: those with an empty value, too large ones, and malformed ones.
+    /// How many items were left out for each reason: an empty value, too large, or malformed.
     empty: u32,
     too_large: u32,
     malformed: u32,
@@ -79,7 +79,7 @@ impl LaneReport {
                 LeftOut::TooLarge => ("too_large", "it is larger than the destination takes", &mut self.too_large),
                 LeftOut::Malformed => ("malformed", "it is not a valid audit event", &mut self.malformed),
             };
-            // Log only the first item without a value, because a cluster may have many.
+            // Of the items with an empty value, log only the first, because a cluster may have many.
             let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
             *count = count.saturating_add(1);
             self.status.update(|status| status.left_out += 1);

@@ -22,8 +22,9 @@ pub enum Reaction {
 /// is down for a day gets one connection attempt every five seconds.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// LIMIT: how long a stopping process keeps trying a sink that refuses commits. An election or a server restart takes
-/// less. Process supervisors wait longer before they kill a process. Giving up loses no data.
+/// LIMIT: how long a stopping process keeps trying a sink that refuses commits. This is longer than a leader election
+/// or a server restart, and shorter than the time after which process supervisors kill a process. Giving up loses no
+/// data.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns the pause before retry number `attempt` (from 0): 50 ms, doubled each time, at most [`PAUSE_MAX`].

@@ -26,8 +26,8 @@ use crate::telemetry::waits::waiting;
 /// copied.
 const RANGES_MAX: usize = 64;
 
-/// Runs one session. `record` is the sink's record of the stream. `gap` tells the next session about a position that
-/// the source has lost. Sets `made_progress` once the sink is consistent.
+/// Runs one session. `record` is the sink's record of the stream. If the source has lost the stream's position, the
+/// session stores that in `gap` for the next session. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     pipeline: &Pipeline,
     record: Option<StreamRecord>,
@@ -36,15 +36,15 @@ pub(crate) async fn run(
     made_progress: &mut bool,
 ) -> Result<()> {
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
-    // Publish what the copy holds now: the source may be unreachable for a long time.
+    // Publish the copy's checkpoint before the first request to the source, which may be unreachable for a long time.
     claimed.publish(pipeline.clock.now());
     let reached = Checkpoint::meet(&lanes).tail();
     let gap_here = gap.take().filter(|gap| gap.at == reached).or_else(|| Gap::of_lost_data(&lanes));
     if let Some(gap) = &gap_here {
-        claimed.gap(gap);
+        claimed.report_gap(gap);
     }
     let result = run_phases(&mut claimed, &lanes, gap_here.is_some(), repairs, made_progress).await;
-    let result = claimed.ended(result).await;
+    let result = claimed.shut_down(result).await;
     if let Err(error) = &result {
         claimed.dispatcher.advance();
         let frontier = claimed.dispatcher.frontier().checkpoint();
@@ -70,8 +70,7 @@ async fn run_phases(
 ) -> Result<()> {
     let pipeline = claimed.pipeline;
     if let Some(step) = claimed.ended.recovery_step() {
-        let seq = claimed.dispatcher.mark(&step.forget, &step.upto)?;
-        claimed.passed(seq).await?;
+        claimed.mark(&step.forget, &step.upto).await?;
     }
     let mut plan = plan::plan(lanes, &pipeline.settings.scope.extent, has_gap, claimed.foreign);
     if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
@@ -108,7 +107,7 @@ async fn run_phases(
     }
     if let Plan::Load { generation } = plan {
         pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
-        claimed.state(State::Snapshot, "copying all rows");
+        claimed.set_state(State::Snapshot, "copying all rows");
         if !snapshot::run(claimed, generation).await? {
             return claimed.drain().await;
         }
@@ -121,7 +120,7 @@ async fn run_phases(
 pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<StreamRecord>) -> Result<Option<Copied>> {
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
     let result = copy_once::run(&mut claimed, &lanes).await;
-    claimed.ended(result).await
+    claimed.shut_down(result).await
 }
 
 /// Pins the source for a new generation, which is a first copy or a resync. Every lane commits the pin and removes the
@@ -133,13 +132,12 @@ async fn pin(
     lanes: &[Checkpoint],
 ) -> Result<Vec<Arc<Table>>> {
     let pipeline = claimed.pipeline;
-    claimed.state(if resync { State::of_resync(generation).0 } else { State::Snapshot }, "preparing the source");
+    claimed.set_state(if resync { State::of_resync(generation).0 } else { State::Snapshot }, "preparing the source");
     let scope = plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {
         // Remove the scope's mark first, so that the next session pins again if this one crashes. Otherwise the source
         // might accept the old position after the new pin, and the next session would miss the gap.
-        let seq = claimed.dispatcher.mark(std::slice::from_ref(&scope), &[])?;
-        claimed.passed(seq).await?;
+        claimed.mark(std::slice::from_ref(&scope), &[]).await?;
     }
     let pin = if generation == 1 { pipeline.source.pin() } else { pipeline.source.repin() };
     let pin = waiting("the source to keep its changes for this stream", pipeline.unless_stopped(pin)).await?;
@@ -152,14 +150,11 @@ async fn pin(
     // A resync scans each table in one piece, because finding split points may take a thousand requests.
     // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
     let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
-    for range in pipeline.source_store.ranges(count).await? {
-        upto.push((walk.range(&range.name), Position::Start));
-    }
+    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(count).await?));
     if resync && !cfg!(mutate = "sweep_not_durable") {
         upto.push((WalkId::Sweep(generation).id(), Position::Start));
     }
-    let seq = claimed.dispatcher.mark(&plan::replaced_by_pin(lanes), &upto)?;
-    claimed.passed(seq).await?;
+    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
     report::pinned(pipeline.settings.stream.as_str(), generation, resync, &pin);
     Ok(tables)
 }

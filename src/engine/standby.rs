@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::model::{Owner, Pulse, StreamRecord};
+use crate::model::{Activity, Owner, StreamRecord};
 
 /// LIMIT: how long a record must not change before another process may claim the stream. This is five missed commits,
 /// or four missed heartbeats.
@@ -16,7 +16,7 @@ pub const TAKEOVER_AFTER: Duration = Duration::from_secs(10);
 /// Watches the sink's record of one stream.
 #[derive(Debug, Default)]
 pub struct Standby {
-    seen: Option<(Pulse, Duration)>,
+    seen: Option<(Activity, Duration)>,
 }
 
 impl Standby {
@@ -27,11 +27,11 @@ impl Standby {
         if record.owner == *owner || takeover {
             return true;
         }
-        let pulse = record.pulse();
+        let activity = record.activity();
         match &self.seen {
-            Some((seen, since)) if *seen == pulse => now.saturating_sub(*since) >= TAKEOVER_AFTER,
+            Some((seen, since)) if *seen == activity => now.saturating_sub(*since) >= TAKEOVER_AFTER,
             _ => {
-                self.seen = Some((pulse, now));
+                self.seen = Some((activity, now));
                 false
             }
         }
@@ -56,8 +56,8 @@ mod tests {
     #[test]
     fn heartbeat_or_claim_keeps_a_standby_waiting() {
         let (us, seconds) = (Owner("us".into()), Duration::from_secs);
-        let lane = |epoch, number, beat| StreamRecord {
-            lanes: vec![LaneRecord { epoch, number, beat, ..LaneRecord::default() }],
+        let lane = |epoch, number, heartbeat| StreamRecord {
+            lanes: vec![LaneRecord { epoch, number, heartbeat, ..LaneRecord::default() }],
             ..record("them", 0)
         };
         let mut standby = Standby::default();

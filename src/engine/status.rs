@@ -25,8 +25,8 @@ pub enum State {
 }
 
 impl State {
-    /// Returns the state to show during a resync, and the reason for it. A resync in the first generation is no gap:
-    /// the destination already held rows.
+    /// Returns the state to show during a resync, and the reason for it. Generation 1 is a first copy into a
+    /// destination that already held rows, so it is not shown as a gap.
     pub fn of_resync(generation: u64) -> (Self, &'static str) {
         match generation {
             1 => (Self::Snapshot, "comparing the source with the data in the destination"),
@@ -71,12 +71,14 @@ pub struct Status {
     pub consistent: bool,
     /// Whether the sink has been consistent at least once since the start.
     pub is_settled: bool,
-    /// Age of the oldest head of the source that the lanes have not reached yet. Zero if they have reached the newest
-    /// head; `None` before the first head.
+    /// The replication lag: how long ago the source reported the oldest head that the lanes have not reached yet. Zero
+    /// if they have reached the newest head; `None` before the source has reported a head.
     pub lag: Option<Duration>,
-    /// How far the source itself is behind the store that it was captured from. `lag` and `complete` include it.
+    /// If the source is itself a copy, such as a topic: its lag behind the original store. `lag` and `complete` include
+    /// this delay.
     pub delay: Duration,
-    /// Whether another process of a consumer group runs the stream. That is normal, so this process stays ready.
+    /// Whether the Kafka consumer group has assigned this stream to another process. That is normal, so this process
+    /// still reports that it is ready.
     pub is_elsewhere: bool,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
@@ -87,8 +89,8 @@ pub struct Status {
     pub frontier: Checkpoint,
     /// The source's newest checkpoint.
     pub head: Checkpoint,
-    /// Number of heads that the source has reported since the start. One request may already be pending. So wait for
-    /// two more heads before you rely on `lag` to include everything that the source has now.
+    /// Number of heads that the source has reported since the start. To get a `lag` that includes everything written up
+    /// to now, wait until this number has grown by two. The next head may answer a request that was sent earlier.
     pub heads: u64,
     /// Epoch of the current claim; 0 if this process has claimed nothing.
     pub epoch: u64,
@@ -96,8 +98,8 @@ pub struct Status {
     pub walk: Walk,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
-    /// Whether an unanswered request for the head counts as `silence`. False while changes still arrive, because some
-    /// sources report their head only to a stream that has caught up.
+    /// Whether an unanswered request for the source's head counts as `silence`. False while changes still arrive,
+    /// because some sources answer that request only after the stream has caught up.
     pub counts_silence: bool,
     /// Whether the source has sent nothing for some seconds, and everything from it is durable in the sink.
     pub drained: bool,
@@ -114,7 +116,7 @@ pub struct Status {
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
-    pub concern: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl Status {
@@ -124,8 +126,9 @@ impl Status {
         self.consistent && self.silence.is_zero()
     }
 
-    /// Sets the state to `Following` or `CatchingUp`. `settled` says whether the sink is consistent.
-    pub fn follows(&mut self, settled: bool) {
+    /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
+    /// `CatchingUp` otherwise.
+    pub fn set_following(&mut self, settled: bool) {
         let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
         self.state = if settled && has_all { State::Following } else { State::CatchingUp };
     }
@@ -183,7 +186,7 @@ pub struct Lag {
     open: VecDeque<Head>,
     /// When the newest head was requested. Changes at the source since then are unknown.
     asked: Option<Duration>,
-    /// When the newest head that the frontier covers was requested.
+    /// Request time of the newest head that the frontier has reached.
     covered: Option<Duration>,
 }
 
@@ -191,7 +194,7 @@ pub struct Lag {
 struct Head {
     /// The earliest time at which the source may have reached `checkpoint`.
     since: Duration,
-    /// When the last request that returned this head was sent.
+    /// When this head was requested. If several requests returned it, the time of the last one.
     asked: Duration,
     checkpoint: Checkpoint,
 }
@@ -200,14 +203,14 @@ struct Head {
 /// full list drops every other head, but never the oldest.
 const HEADS_MAX: usize = 4096;
 
-/// LIMIT: how long a head may take before the source counts as silent. A head from DynamoDB takes some seconds. A
-/// longer silence matters to operators who watch the lag of a standby.
+/// LIMIT: how long a head may take before the source counts as silent. A head from DynamoDB takes some seconds. After
+/// this time the silence counts as lag, so that operators notice it.
 const SILENT: Duration = Duration::from_secs(10);
 
 impl Lag {
     /// Records a new head, which was requested at `asked` and arrived at `now`.
     pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint) {
-        // After a silence, the source may have had this head for the whole time.
+        // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
         let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > SILENT);
         if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
             last.asked = asked;
@@ -223,7 +226,8 @@ impl Lag {
         self.open.push_back(Head { since: before.unwrap_or(now), asked, checkpoint: head });
     }
 
-    /// Returns the age of the oldest uncovered head, or the duration of the source's silence if that is longer.
+    /// Returns the age of the oldest head that `frontier` has not reached, or the duration of the source's silence if
+    /// that is longer.
     pub fn lag(&mut self, now: Duration, frontier: &Checkpoint) -> Duration {
         // A frontier that covers a head has also passed all earlier ones. Do not check those: they may name partitions
         // that the frontier has forgotten.
@@ -234,8 +238,8 @@ impl Lag {
         waits.max(self.silence(now))
     }
 
-    /// Returns the age of the newest head that the frontier has reached, counted from its request. The sink has
-    /// everything that the source had then. Returns `None` if no head was reached yet. Call [`Lag::lag`] first.
+    /// Returns how long ago the engine requested the newest head that the frontier has reached. The sink has everything
+    /// that the source had at that time. Returns `None` if no head was reached yet. Call [`Lag::lag`] first.
     pub fn age(&self, now: Duration) -> Option<Duration> {
         self.covered.map(|covered| now.saturating_sub(covered))
     }

@@ -21,7 +21,8 @@ use crate::telemetry::waits::{of_stream, waiting};
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
 const COPY_TRIES: u32 = 15;
 
-/// LIMIT: how long the source may take to report its identity before the pipeline becomes a standby.
+/// LIMIT: how long a process that is about to become a standby waits for the source's identity. After that it skips the
+/// check for a name clash.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pipeline {
@@ -46,10 +47,7 @@ impl Pipeline {
             status.consistent = false;
             // Clear the lag: it grows from here on, but no code updates it any more.
             status.lag = None;
-            status.reason = match &result {
-                Ok(()) => String::new(),
-                Err(error) => error.to_string(),
-            };
+            status.reason = result.as_ref().err().map(Error::to_string).unwrap_or_default();
             status.clone()
         });
         report::status(&report::Gauges::new(self.settings.stream.as_str()), &status);
@@ -103,7 +101,7 @@ impl Pipeline {
                 status.silence = if status.counts_silence { silence } else { Duration::ZERO };
                 status.lag = status.lag.map(|lag| lag.max(silence));
                 if matches!(status.state, State::CatchingUp | State::Following) {
-                    status.follows(status.consistent);
+                    status.set_following(status.consistent);
                 }
                 status.clone()
             });
@@ -113,7 +111,7 @@ impl Pipeline {
 
     async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
         let stream = self.settings.stream.as_str();
-        let mut lost = None;
+        let mut gap = None;
         let mut failures = 0;
         // When the destination stopped answering.
         let mut away = None;
@@ -124,7 +122,7 @@ impl Pipeline {
                     if let Some(since) = away.take() {
                         report::answers_again(stream, "destination", self.clock.now().saturating_sub(since));
                     }
-                    session::run(self, record, &mut lost, repairs, &mut made_progress).await
+                    session::run(self, record, &mut gap, repairs, &mut made_progress).await
                 }
                 Err(error) => {
                     away.get_or_insert(self.clock.now());
@@ -134,12 +132,12 @@ impl Pipeline {
             let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };
             if self.is_stopping() && error.fault() != Fault::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.
-                let passes =
+                let would_retry =
                     error.fault().is_recoverable() || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
-                return Err(if passes { Error::stopped() } else { error });
+                return Err(if would_retry { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
-            // Without a position, the stream has never followed the source.
+            // A stream whose frontier has no position of the source has never followed the source.
             let has_worked = !self.status.get().frontier.tail().is_empty();
             let reaction = retry::of_attempt(error.fault(), failures, has_worked);
             let pause = match reaction {
@@ -189,8 +187,9 @@ impl Pipeline {
         }
     }
 
-    /// Refuses a second pipeline with the same name and destination but another source, before it becomes a standby.
-    /// Otherwise the two would take the stream from each other. A source that does not answer is no reason to stop.
+    /// Fails if the destination already has a stream of this name from another source. Called before this process
+    /// becomes a standby. Otherwise the two pipelines would keep taking the stream from each other. If the source does
+    /// not answer, the check passes.
     async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;
@@ -207,7 +206,7 @@ impl Pipeline {
         if error.fault() != Fault::Fenced || owned || self.settings.takeover {
             return error;
         }
-        Error::transient("take over the stream: another process claimed it first").because(error)
+        Error::transient("cannot take over the stream: another process claimed it first").because(error)
     }
 
     /// Fails if this process owned the stream, and another process has claimed it since. The last session may have
@@ -219,9 +218,9 @@ impl Pipeline {
         }
         let Some(record) = record else {
             return Err(Error::config(format!(
-                "continue stream {}: its record is gone from the destination, because an operator removed it or \
-                 emptied the destination; driftless writes nothing more there; to copy everything again, start `run` \
-                 again",
+                "cannot continue stream {}: its record is gone from the destination, because an operator removed it \
+                 or emptied the destination; driftless writes nothing more there; to copy everything again, start \
+                 `run` again",
                 self.settings.stream
             )));
         };
@@ -229,7 +228,7 @@ impl Pipeline {
         if epoch <= ours || record.owner == self.settings.owner {
             return Ok(());
         }
-        Err(Error::fenced(format!("continue stream {}: another process has claimed it", self.settings.stream)))
+        Err(Error::fenced(format!("cannot continue stream {}: another process has claimed it", self.settings.stream)))
     }
 
     async fn pause(&self, pause: Duration) -> Result<()> {
@@ -239,5 +238,5 @@ impl Pipeline {
 
 /// Returns the error for a pipeline that stopped without a request to stop. `Ok` would look like a requested stop.
 fn unexpected_stop() -> Error {
-    Error::bug("run a pipeline: one of its tasks has stopped without a request to stop")
+    Error::bug("cannot run a pipeline: one of its tasks has stopped without a request to stop")
 }

@@ -14,12 +14,12 @@ use super::prefixes::Prefixes;
 /// Version of the table. Raise it whenever you edit the table: an edit changes which keys the rules on classes select.
 pub const VERSION: u32 = 1;
 
-/// The class of an item.
+/// The kind of a Teleport item, such as a role or a token. The item's key determines it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// Certificate authorities, with their private keys.
     Authorities,
-    /// Items that let a machine join or a person become a user: join tokens, static tokens, invitations.
+    /// Tokens with which a machine joins the cluster or a person signs up: join tokens, static tokens, invitations.
     Tokens,
     /// Users' sessions in browsers and applications, with their keys and bearer tokens.
     Sessions,
@@ -51,7 +51,7 @@ pub enum Class {
     Updates,
     /// Heartbeats and other short-lived state that agents renew by themselves.
     Presence,
-    /// Marks of finished migrations.
+    /// Flags that record which of Teleport's data migrations have finished.
     Migrations,
     /// Roles.
     Roles,
@@ -130,7 +130,7 @@ impl Class {
 
 /// The class of a key, and the part of the key that determines the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct Classified {
     /// The class.
     pub class: Class,
     /// How many bytes at the beginning of the key determine the class.
@@ -237,10 +237,10 @@ static PREFIXES: LazyLock<Prefixes<(&str, Class)>> =
     LazyLock::new(|| Prefixes::new(TABLE.iter().map(|&(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class)))));
 
 /// Returns the class of a key, or `None` if the key matches no entry of the table.
-pub fn of(key: &[u8]) -> Option<Known> {
-    let stands = |prefix: &str, len: usize| prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'));
-    let (len, &(prefix, class)) = PREFIXES.of(key).find(|(len, (prefix, _))| stands(prefix, *len))?;
-    Some(if prefix == USERS { of_user(key, len) } else { Known { class, len } })
+pub fn of(key: &[u8]) -> Option<Classified> {
+    let covers = |prefix: &str, len: usize| prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'));
+    let (len, &(prefix, class)) = PREFIXES.of(key).find(|(len, (prefix, _))| covers(prefix, *len))?;
+    Some(if prefix == USERS { of_user(key, len) } else { Classified { class, len } })
 }
 
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
@@ -248,19 +248,19 @@ pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == Class::Authorities)
 }
 
-/// Returns the class of a user's item `/web/users/<name>/<what>`, and of every key below it. Only `<name>/params`
-/// itself is the user. A name that contains a `/` is not recognized, so its items count as secrets.
-fn of_user(key: &[u8], len: usize) -> Known {
+/// Returns the class of a key that is `/web/users/<name>/<what>` or lies below it. Only the exact key `<name>/params`
+/// holds the user record. A name that contains a `/` is not recognized, so its items count as secrets.
+fn of_user(key: &[u8], len: usize) -> Classified {
     let rest = &key[len..];
     let slash = |bytes: &[u8]| bytes.iter().position(|&byte| byte == b'/').unwrap_or(bytes.len());
     let name = slash(rest);
     let what = rest.get(name + 1..).unwrap_or_default();
-    let (what, behind) = what.split_at(slash(what));
-    let found = OF_USERS.iter().find(|(known, _)| known.as_bytes() == what);
-    match found {
-        Some((_, Class::Users)) if !behind.is_empty() || name == 0 => Known { class: Class::Passwords, len: key.len() },
-        Some((_, class)) => Known { class: *class, len: len + name + 1 + what.len() },
-        None => Known { class: Class::Passwords, len: key.len() },
+    let (what, below) = what.split_at(slash(what));
+    let secret = Classified { class: Class::Passwords, len: key.len() };
+    match OF_USERS.iter().find(|(known, _)| known.as_bytes() == what) {
+        Some((_, Class::Users)) if !below.is_empty() || name == 0 => secret,
+        Some((_, class)) => Classified { class: *class, len: len + name + 1 + what.len() },
+        None => secret,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Applies a filter to single rows. The *image* is the source as the filter changes it. Pure.
 //!
-//! The filter may drop a change because of its contents, although it copied an earlier version of the same key. So if
-//! such a change comes from the tail, the filter turns it into a delete. A scan just skips such a row.
+//! The filter may leave out a row because of its contents. The sink may still hold an earlier version of that row. So
+//! if the row comes from the tail, the filter turns it into a delete. If it comes from a scan, the filter skips it.
 //!
 //! A patch has only part of a row. If a rule needs a part that is missing, the patch is refused, because any decision
 //! would be a guess. With Teleport's own schema the source logs whole rows and sends no patches.
@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Filter, Needs, Say, Why};
+use super::{Filter, Needs, Reason, Verdict};
 use crate::convert::Bodies;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Draft, Edit, Op, Row};
@@ -29,19 +29,19 @@ pub(super) struct Image {
 /// Counts of the changes that were left out, and scratch space.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
-    pub(super) counts: Vec<(Why, u64)>,
+    pub(super) counts: Vec<(Reason, u64)>,
     pub(super) families: BTreeSet<String>,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl Pass {
-    fn count(&mut self, why: Why, key: &[u8]) {
+    fn count(&mut self, why: Reason, key: &[u8]) {
         match self.counts.iter_mut().find(|(known, _)| *known == why) {
             Some((_, count)) => *count += 1,
             None => self.counts.push((why, 1)),
         }
-        if why == Why::Unknown
+        if why == Reason::Unknown
             && let Some(family) = family(key)
             && self.families.len() < FAMILIES
             && !self.families.contains(family)
@@ -51,7 +51,7 @@ impl Pass {
     }
 }
 
-/// Returns the first component of a key, such as `/roles/`. It names the kind of a Teleport item, not the item itself.
+/// Returns the first component of a key, such as `/roles/`. It is safe to log, because it names only the kind of item.
 fn family(key: &[u8]) -> Option<&str> {
     let rest = key.strip_prefix(b"/")?;
     let len = rest.iter().position(|&byte| byte == b'/')?;
@@ -61,10 +61,10 @@ fn family(key: &[u8]) -> Option<&str> {
 }
 
 impl Image {
-    /// Returns whether a batch can pass unchanged: there are no rules, and the batch has no item that is never
-    /// replicated.
+    /// Returns whether a batch can pass unchanged. That requires a filter without rules, and a batch free of the items
+    /// that driftless always leaves out, such as Teleport's internal locks.
     pub(super) fn passes(&self, batch: &Batch) -> bool {
-        let never = |row: Row<'_>| row.op != Op::Clear && self.filter.say(row.key) != Say::Take;
+        let never = |row: Row<'_>| row.op != Op::Clear && self.filter.verdict(row.key) != Verdict::Take;
         !self.has_rules && !batch.rows().any(never)
     }
 
@@ -73,8 +73,8 @@ impl Image {
         if row.op == Op::Clear {
             return if self.has_rules { Err(cleared()) } else { Ok(Edit::Keep) };
         }
-        let said = self.filter.say(row.key);
-        if let Say::Leave(why) = said {
+        let verdict = self.filter.verdict(row.key);
+        if let Verdict::Leave(why) = verdict {
             pass.count(why, row.key);
             return Ok(Edit::LeaveOut);
         }
@@ -86,7 +86,7 @@ impl Image {
         if row.op == Op::Delete {
             return Ok(if renamed { Edit::Draft } else { Edit::Keep });
         }
-        match self.in_image(row, said, pass)? {
+        match self.in_image(row, verdict, pass)? {
             Ok(masked) => {
                 let drafted = self.draft(row, renamed, masked, draft, pass)?;
                 Ok(if drafted { Edit::Draft } else { Edit::Keep })
@@ -100,18 +100,19 @@ impl Image {
 
     /// Decides about a row whose key the filter takes. If the row must be left out, returns the reason. Otherwise
     /// returns whether `pass` now holds a masked value for it.
-    fn in_image(&self, row: Row<'_>, said: Say, pass: &mut Pass) -> Result<Result<bool, Why>> {
+    fn in_image(&self, row: Row<'_>, verdict: Verdict, pass: &mut Pass) -> Result<Result<bool, Reason>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
-            let plain = |key: &[u8]| self.filter.say(key) == Say::Take && self.filter.needs(key) == Needs::Nothing;
+            let plain =
+                |key: &[u8]| self.filter.verdict(key) == Verdict::Take && self.filter.needs(key) == Needs::Nothing;
             if !(plain(row.key) && plain(from)) {
                 return Err(unknown_row());
             }
         }
-        if said == Say::TakeUnlessItExpires {
+        if verdict == Verdict::TakeUnlessItExpires {
             match self.source.expires(row)? {
                 None => return Err(unknown_row()),
-                Some(true) => return Ok(Err(Why::Class(super::classes::Class::Presence))),
+                Some(true) => return Ok(Err(Reason::Class(super::classes::Class::Presence))),
                 Some(false) => {}
             }
         }
@@ -146,23 +147,23 @@ impl Image {
     /// Returns whether the filter could have copied this row to the sink.
     pub(super) fn holds(&self, row: Row<'_>, pass: &mut Pass) -> Result<bool> {
         match self.filter.verdict_of_image(row.key, &mut pass.key) {
-            None | Some(Say::Leave(_)) => Ok(false),
-            Some(Say::Take) => Ok(true),
-            Some(Say::TakeUnlessItExpires) => Ok(self.sink.expires(row)? != Some(true)),
+            None | Some(Verdict::Leave(_)) => Ok(false),
+            Some(Verdict::Take) => Ok(true),
+            Some(Verdict::TakeUnlessItExpires) => Ok(self.sink.expires(row)? != Some(true)),
         }
     }
 }
 
 fn cleared() -> Error {
     Error::position_lost(
-        "follow the source: it was emptied with TRUNCATE; driftless does not repeat that at the destination, because \
+        "cannot follow the source: it was emptied with TRUNCATE; driftless does not truncate the destination, because \
          that would also remove items outside the filter",
     )
 }
 
 fn unknown_row() -> Error {
     Error::rejected(
-        "filter a change of the source: it lacks a part of the row that a rule needs; make the source log whole rows \
+        "cannot filter a change: it lacks a part of the row that a rule needs; make the source log whole rows \
          (`alter table kv replica identity full`), then make the copy again",
     )
 }

@@ -181,7 +181,7 @@ fn left_out_rows_are_counted_by_reason_without_their_keys() {
     let changes: Vec<Change<'_>> = keys.iter().map(|key| (Op::Put, *key, "k|n|v", None)).collect();
     let mut pass = Pass::default();
     batch(&changes).edit(|row, draft| image.of(row, true, draft, &mut pass)).unwrap();
-    let tokens = Why::Class(Class::Tokens);
-    assert_eq!(pass.counts, [(tokens, 2), (Why::Unknown, 5), (Why::Never, 1)]);
+    let tokens = Reason::Class(Class::Tokens);
+    assert_eq!(pass.counts, [(tokens, 2), (Reason::Unknown, 5), (Reason::Never, 1)]);
     assert_eq!(pass.families.into_iter().collect::<Vec<_>>(), ["/custom/"]);
 }

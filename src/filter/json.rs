@@ -19,9 +19,9 @@ use serde_json::value::RawValue;
 
 /// LIMIT: levels of objects and lists along a path. Teleport's resources have fewer than ten. Without the limit, a text
 /// full of brackets could exhaust the stack.
-const DEEPEST: usize = 128;
+const DEPTH_MAX: usize = 128;
 
-/// The text is not one JSON value, or is nested too deeply. The error contains nothing of the text.
+/// The text is not one JSON value, or is nested too deeply. This error never quotes the text, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotJson;
 
@@ -32,7 +32,7 @@ pub struct NotJson;
 /// [`NotJson`], if `text` is not one complete JSON value, or is nested too deeply.
 pub fn set(text: &[u8], path: &[String], with: Option<&str>, out: &mut Vec<u8>) -> Result<bool, NotJson> {
     let whole: &RawValue = serde_json::from_slice(text).map_err(|_| NotJson)?;
-    Setter { with, out }.value(whole, path, DEEPEST)
+    Setter { with, out }.value(whole, path, DEPTH_MAX)
 }
 
 /// Sets a field to `with`, or removes it. `out` gets the new text.
@@ -103,13 +103,13 @@ struct Members<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Members<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Each)
+        deserializer.deserialize_map(MembersVisitor)
     }
 }
 
-struct Each;
+struct MembersVisitor;
 
-impl<'de> Visitor<'de> for Each {
+impl<'de> Visitor<'de> for MembersVisitor {
     type Value = Members<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,8 +1,8 @@
 //! Decides which items of a source reach a sink, under which keys and with which values.
 //!
 //! A filter turns one store into another: the *image* of the source. Some items are missing in it, some have other
-//! keys, and some have other values. The filter is applied where the source is read ([`edge`]), so the engine sees the
-//! image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a log.
+//! keys, and some have other values. The filter is applied where the source is read ([`wrappers`]), so the engine sees
+//! the image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a log.
 //!
 //! The engine sees the sink through the same filter. Items in the sink that the image can never contain belong to other
 //! programs. driftless neither removes nor counts them.
@@ -13,18 +13,18 @@
 //! If several rules match a key, the longest prefix wins. `exclude` wins over classes. `include` wins over a class only
 //! if its prefix is at least as long as the part of the key that determines the class.
 //!
-//! All of this is pure, except [`edge`].
+//! All of this is pure, except [`wrappers`].
 
 pub mod classes;
-mod edge;
 mod image;
 mod json;
 mod prefixes;
 mod ranges;
 mod rename;
 pub mod rules;
+mod wrappers;
 
-pub use edge::Edge;
+pub use wrappers::StreamFilter;
 
 use crate::error::{Error, Result};
 use classes::Class;
@@ -38,7 +38,7 @@ use rules::{NEVER, Profile, Rules, Substitute};
 pub struct Filter {
     /// The prefixes in `include` (true) and `exclude` (false).
     named: Prefixes<bool>,
-    /// Whether keys that match no prefix in `include` or `exclude` are taken.
+    /// Whether the filter copies a key that matches no prefix in `include` or `exclude`.
     others: bool,
     drop: Vec<Class>,
     profile: Option<Profile>,
@@ -49,31 +49,31 @@ pub struct Filter {
 
 /// Whether the filter copies an item, judged by its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Say {
+pub enum Verdict {
     /// The item is copied to the sink.
     Take,
     /// The item is copied to the sink, unless it expires.
     TakeUnlessItExpires,
     /// The item is left out.
-    Leave(Why),
+    Leave(Reason),
 }
 
 /// Why an item is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Why {
-    /// The item is never replicated.
+pub enum Reason {
+    /// No configuration replicates the item: its key is empty, or is one of Teleport's internal locks.
     Never,
     /// The item's prefix is excluded, or not included.
     Prefix,
     /// The item's class is excluded.
     Class(Class),
-    /// The item's class is unknown, and only known classes are taken.
+    /// The item has no known class, and the profile copies only known classes.
     Unknown,
     /// A field of the value should be replaced, but the value is not JSON.
     NotJson,
 }
 
-impl Why {
+impl Reason {
     /// Returns the name of the reason, in one word.
     pub fn name(self) -> &'static str {
         match self {
@@ -104,7 +104,7 @@ struct Field {
 pub enum Needs {
     /// The filter needs no part of the value.
     Nothing,
-    /// The filter needs to know only whether the row has a value, because it replaces any value.
+    /// The filter replaces the whole value, so it needs to know only whether the change includes a value.
     Presence,
     /// The filter needs the whole value.
     Value,
@@ -116,7 +116,7 @@ impl Filter {
     /// # Errors
     /// Config, if the rules contradict each other.
     pub fn new(rules: &Rules) -> Result<Self> {
-        rules.check().map_err(|(key, what)| Error::config(format!("read the rules of a filter: `{key}` {what}")))?;
+        rules.check().map_err(|(key, what)| Error::config(format!("cannot use the filter: `{key}` {what}")))?;
         let named = |prefixes: &[String], taken| {
             prefixes.iter().map(move |prefix| (prefix.as_bytes().to_vec(), taken)).collect::<Vec<_>>()
         };
@@ -138,40 +138,40 @@ impl Filter {
     }
 
     /// Decides whether to copy the item that has `key` at the source.
-    pub fn say(&self, key: &[u8]) -> Say {
+    pub fn verdict(&self, key: &[u8]) -> Verdict {
         if key.starts_with(NEVER.as_bytes()) || key.is_empty() {
-            return Say::Leave(Why::Never);
+            return Verdict::Leave(Reason::Never);
         }
         let named = self.named.longest(key);
         if let Some((_, false)) = named {
-            return Say::Leave(Why::Prefix);
+            return Verdict::Leave(Reason::Prefix);
         }
         if self.profile.is_some() || !self.drop.is_empty() {
-            let known = classes::of(key);
-            let is_named = named.is_some_and(|(len, _)| known.is_none_or(|known| len >= known.len));
-            if !is_named && let Some(said) = self.say_of_class(known.map(|known| known.class)) {
-                return said;
+            let classified = classes::of(key);
+            let is_named = named.is_some_and(|(len, _)| classified.is_none_or(|classified| len >= classified.len));
+            if !is_named && let Some(verdict) = self.verdict_of_class(classified.map(|classified| classified.class)) {
+                return verdict;
             }
         }
-        if named.is_some() || self.others { Say::Take } else { Say::Leave(Why::Prefix) }
+        if named.is_some() || self.others { Verdict::Take } else { Verdict::Leave(Reason::Prefix) }
     }
 
     /// Decides about the items of a class. Returns `None` if no rule covers the class.
-    fn say_of_class(&self, class: Option<Class>) -> Option<Say> {
+    fn verdict_of_class(&self, class: Option<Class>) -> Option<Verdict> {
         match (class, self.profile) {
             (None, None) => None,
-            (None, Some(_)) => Some(Say::Leave(Why::Unknown)),
-            (Some(class), Some(profile)) if !profile.takes(class) => Some(Say::Leave(Why::Class(class))),
-            (Some(Class::Presence), _) if self.drop.contains(&Class::Presence) => Some(Say::TakeUnlessItExpires),
-            (Some(class), _) if self.drop.contains(&class) => Some(Say::Leave(Why::Class(class))),
+            (None, Some(_)) => Some(Verdict::Leave(Reason::Unknown)),
+            (Some(class), Some(profile)) if !profile.takes(class) => Some(Verdict::Leave(Reason::Class(class))),
+            (Some(Class::Presence), _) if self.drop.contains(&Class::Presence) => Some(Verdict::TakeUnlessItExpires),
+            (Some(class), _) if self.drop.contains(&class) => Some(Verdict::Leave(Reason::Class(class))),
             (Some(_), _) => None,
         }
     }
 
-    /// Decides like [`Self::say`], but for `image`, an item's key at the sink after renaming. Returns `None` if no
-    /// source key maps to `image`.
-    pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Say> {
-        Some(self.say(self.renaming.reverse(image, scratch)?))
+    /// Decides whether to copy the item whose key at the sink is `image`. Undoes the renaming, then applies
+    /// [`Self::verdict`]. Returns `None` if no source key maps to `image`.
+    pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Verdict> {
+        Some(self.verdict(self.renaming.reverse(image, scratch)?))
     }
 
     /// Returns what the filter must know about the value of `key`. Call this only for a key that the filter takes.
@@ -184,12 +184,12 @@ impl Filter {
         }
     }
 
-    /// Replaces the contents of `out` with the new value of `key`. If the value stays as it is, returns false; then
-    /// ignore `out`. Call this only for a key that the filter takes.
+    /// Applies the replacement rules to the `value` of `key`. Returns true if `out` now holds a changed value. Returns
+    /// false if the value stays; then ignore `out`. Call this only for a key that the filter takes.
     ///
     /// # Errors
     /// The reason, if the item must be left out.
-    pub fn mask(&self, key: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<bool, Why> {
+    pub fn mask(&self, key: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<bool, Reason> {
         let fields = match self.masks.longest(key) {
             Some((_, Mask::Value(fixed))) => {
                 out.clear();
@@ -210,7 +210,7 @@ impl Filter {
                     masked = true;
                 }
                 Ok(false) => {}
-                Err(NotJson) => return Err(Why::NotJson),
+                Err(NotJson) => return Err(Reason::NotJson),
             }
         }
         Ok(masked)

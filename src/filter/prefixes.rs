@@ -13,16 +13,16 @@ pub struct Prefixes<T> {
 #[derive(Clone, Debug)]
 struct Entry<T> {
     prefix: Vec<u8>,
-    /// The longest other entry that this one begins with.
+    /// The index of the longest other entry that is a prefix of this entry.
     within: Option<usize>,
-    known: T,
+    value: T,
 }
 
 impl<T> Prefixes<T> {
     /// Creates a table of the prefixes in `all`. If two are equal, only one of them can be found.
     pub fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
         let mut entries: Vec<Entry<T>> =
-            all.into_iter().map(|(prefix, known)| Entry { prefix, within: None, known }).collect();
+            all.into_iter().map(|(prefix, value)| Entry { prefix, within: None, value }).collect();
         entries.sort_by(|a, b| a.prefix.cmp(&b.prefix));
         // The entries that the current one begins with, the longest last.
         let mut open: Vec<usize> = Vec::new();
@@ -40,7 +40,7 @@ impl<T> Prefixes<T> {
         let up = move |entry: &&'a Entry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
             .filter(move |entry| key.starts_with(&entry.prefix))
-            .map(|entry| (entry.prefix.len(), &entry.known))
+            .map(|entry| (entry.prefix.len(), &entry.value))
     }
 
     /// Returns the length and the value of the longest prefix with which `key` begins.

@@ -1,7 +1,7 @@
-//! Merges ranges whose names would reveal a key that is left out. Pure.
+//! Merges adjacent ranges if their names would reveal a key that the filter leaves out. Pure.
 //!
-//! A range's name ends with `<from>..<to>`, both in hexadecimal, after its table. The sink stores these names. Ranges
-//! are in order, and each begins where the one before it ends.
+//! A range's name is its table, followed by the bounds `<from>..<to>` in hexadecimal. The sink stores these names.
+//! Ranges are in order, and each begins where the one before it ends.
 
 use crate::store::{between, bounds};
 

@@ -39,17 +39,12 @@ impl Renaming {
             out.extend_from_slice(&key[len..]);
             return Ok(true);
         }
-        match self.origin(key, &mut Vec::new()) {
-            None => Ok(false),
-            Some(index) => {
-                let Rename { from, to } = &self.rules[index];
-                Err(Error::config(format!(
-                    "rename keys: the source already has a key under {to:?}, and the keys under {from:?} get that \
-                     prefix, so two keys could become one; leave the keys under {to:?} out with `exclude`, or rename \
-                     them too"
-                )))
-            }
-        }
+        let Some(index) = self.origin(key, &mut Vec::new()) else { return Ok(false) };
+        let Rename { from, to } = &self.rules[index];
+        Err(Error::config(format!(
+            "cannot rename the keys under {from:?}: the source already has a key under the new prefix {to:?}, so two \
+             keys could become one; leave the keys under {to:?} out with `exclude`, or rename them too"
+        )))
     }
 
     /// Returns the source key that maps to the destination key `image`, or `None` if there is none.
@@ -64,15 +59,16 @@ impl Renaming {
         self.from.longest(image).is_none().then_some(image)
     }
 
-    /// Returns the index of the rule that renames another key to `image`, and writes that other key to `key`.
+    /// Finds the source key that a rule renames to the destination key `image`. Writes that source key to `key`, and
+    /// returns the index of the rule.
     fn origin(&self, image: &[u8], key: &mut Vec<u8>) -> Option<usize> {
         let (len, &index) = self.to.longest(image)?;
         key.clear();
         key.extend_from_slice(self.rules[index].from.as_bytes());
         key.extend_from_slice(&image[len..]);
         // A rule with a longer prefix may rename that key differently.
-        let (_, &goes) = self.from.longest(key)?;
-        (goes == index).then_some(index)
+        let (_, &winner) = self.from.longest(key)?;
+        (winner == index).then_some(index)
     }
 }
 

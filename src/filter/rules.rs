@@ -11,11 +11,11 @@ use uuid::Uuid;
 
 use super::classes::{self, Class};
 
-/// Prefix of the keys that are never replicated in a Teleport layout. They are locks, and a lock that one cluster holds
-/// must not stop the other.
+/// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
+/// not block the other cluster.
 pub const NEVER: &str = ".locks/";
 
-/// The rules of a stream.
+/// The filter rules of a stream: which items are left out, renamed or masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     /// Prefixes of keys to take. With a profile, the filter takes these keys in addition to the profile's. Without one,
@@ -23,9 +23,9 @@ pub struct Rules {
     pub include: Vec<String>,
     /// Prefixes of keys to leave out.
     pub exclude: Vec<String>,
-    /// Classes to leave out. Of the class [`Class::Presence`], only items that expire are left out.
+    /// Classes to leave out. For [`Class::Presence`], the filter leaves out only the items that expire.
     pub drop: Vec<Class>,
-    /// A built-in selection of classes.
+    /// A built-in set of rules, which selects classes and removes fields.
     pub profile: Option<Profile>,
     /// Prefixes of keys that get another name at the sink.
     pub rename: Vec<Rename>,
@@ -87,7 +87,7 @@ pub struct Replace {
     pub with: Substitute,
 }
 
-/// What replaces a value.
+/// How a `replace` rule changes a value: the whole value, or one JSON field.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Substitute {
     /// Replace the whole value with these bytes.
@@ -139,8 +139,8 @@ impl Rules {
         self.check_replace()
     }
 
-    /// Checks that each prefix begins with `/`, or with `.` like a few of Teleport's own marks. No key begins with any
-    /// other character, so a mistyped `exclude` would silently let items through.
+    /// Checks that each prefix begins with `/`, or with `.` like a few of Teleport's internal keys. No key begins with
+    /// any other character, so a mistyped `exclude` would silently let items through.
     fn check_beginnings(&self) -> Result<(), RuleError> {
         let renamed = self.rename.iter().flat_map(|rename| [&rename.from, &rename.to]);
         let named = self.include.iter().map(|prefix| ("include", prefix));
@@ -152,7 +152,7 @@ impl Rules {
             None => Ok(()),
             Some((key, prefix)) => {
                 let meant = format!("/{prefix}");
-                Err((key, format!("names {prefix:?}, with which no key begins; write {meant:?}")))
+                Err((key, format!("names {prefix:?}, but no key begins like that; write {meant:?}")))
             }
         }
     }

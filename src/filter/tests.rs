@@ -3,7 +3,7 @@
 
 use super::rules::{Rename, Replace, Rules, Substitute};
 use super::*;
-use Say::{Leave, Take, TakeUnlessItExpires};
+use Verdict::{Leave, Take, TakeUnlessItExpires};
 
 fn filter(rules: Rules) -> Filter {
     Filter::new(&rules).unwrap()
@@ -18,9 +18,9 @@ fn field(prefix: &str, path: &[&str], json: Option<&str>) -> Replace {
     Replace { prefix: prefix.into(), with }
 }
 
-fn check(filter: &Filter, all: &[(&str, Say)]) {
+fn check(filter: &Filter, all: &[(&str, Verdict)]) {
     for (key, wanted) in all {
-        assert_eq!(filter.say(key.as_bytes()), *wanted, "{key}");
+        assert_eq!(filter.verdict(key.as_bytes()), *wanted, "{key}");
     }
 }
 
@@ -29,8 +29,8 @@ fn only_internal_locks_are_left_out_by_default() {
     check(
         &filter(Rules::default()),
         &[
-            (".locks/athena_lock", Leave(Why::Never)),
-            ("", Leave(Why::Never)),
+            (".locks/athena_lock", Leave(Reason::Never)),
+            ("", Leave(Reason::Never)),
             ("/locks/user", Take),
             (".flags/x", Take),
             ("/nodes/default/.locks/", Take),
@@ -42,20 +42,20 @@ fn only_internal_locks_are_left_out_by_default() {
 #[test]
 fn longest_matching_prefix_decides() {
     let exclude = filter(Rules { exclude: texts(&["/excluded/"]), ..Rules::default() });
-    check(&exclude, &[("/excluded/a", Leave(Why::Prefix)), ("/excluded", Take), ("/b", Take)]);
+    check(&exclude, &[("/excluded/a", Leave(Reason::Prefix)), ("/excluded", Take), ("/b", Take)]);
     let both = Rules { include: texts(&["/a/", "/a/b/c/"]), exclude: texts(&["/a/b/"]), ..Rules::default() };
     check(
         &filter(both),
         &[
             ("/a/x", Take),
-            ("/a/b/x", Leave(Why::Prefix)),
+            ("/a/b/x", Leave(Reason::Prefix)),
             ("/a/b/c/x", Take),
-            ("/x", Leave(Why::Prefix)),
-            (".locks/x", Leave(Why::Never)),
+            ("/x", Leave(Reason::Prefix)),
+            (".locks/x", Leave(Reason::Never)),
         ],
     );
     let all = filter(Rules { include: texts(&[".locks/", "/"]), ..Rules::default() });
-    check(&all, &[(".locks/x", Leave(Why::Never)), ("/x", Take)]);
+    check(&all, &[(".locks/x", Leave(Reason::Never)), ("/x", Take)]);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn dropped_presence_keeps_rows_without_an_expiry() {
         &filter(rules.clone()),
         &[
             ("/nodes/default/x", TakeUnlessItExpires),
-            ("/web/sessions/x", Leave(Why::Class(Class::Sessions))),
+            ("/web/sessions/x", Leave(Reason::Class(Class::Sessions))),
             ("/authorities/host/x", Take),
             ("/unknown/x", Take),
         ],
@@ -76,10 +76,10 @@ fn dropped_presence_keeps_rows_without_an_expiry() {
         &[
             ("/nodes/default/keep-this", Take),
             ("/nodes/default/x", TakeUnlessItExpires),
-            ("/web/sessions/x", Leave(Why::Class(Class::Sessions))),
+            ("/web/sessions/x", Leave(Reason::Class(Class::Sessions))),
             ("/web/users/alice/pwd", Take),
-            ("/unknown/x", Leave(Why::Prefix)),
-            ("/authorities/host/x", Leave(Why::Prefix)),
+            ("/unknown/x", Leave(Reason::Prefix)),
+            ("/authorities/host/x", Leave(Reason::Prefix)),
         ],
     );
 }
@@ -94,15 +94,15 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
             ("/roles/access/params", Take),
             ("/web/users/alice/params", Take),
             ("/cluster_configuration/networking", Take),
-            ("/cluster_configuration/name", Leave(Why::Class(Class::Cluster))),
-            ("/authorities/host/x", Leave(Why::Class(Class::Authorities))),
-            ("/tokens/x", Leave(Why::Class(Class::Tokens))),
-            ("/locks/x", Leave(Why::Class(Class::Locks))),
-            ("/web/users/alice/pwd", Leave(Why::Class(Class::Passwords))),
-            ("/web/users/alice/mfa/1", Leave(Why::Class(Class::Mfa))),
-            ("/nodes/default/x", Leave(Why::Class(Class::Presence))),
-            ("/custom/x", Leave(Why::Unknown)),
-            ("x", Leave(Why::Unknown)),
+            ("/cluster_configuration/name", Leave(Reason::Class(Class::Cluster))),
+            ("/authorities/host/x", Leave(Reason::Class(Class::Authorities))),
+            ("/tokens/x", Leave(Reason::Class(Class::Tokens))),
+            ("/locks/x", Leave(Reason::Class(Class::Locks))),
+            ("/web/users/alice/pwd", Leave(Reason::Class(Class::Passwords))),
+            ("/web/users/alice/mfa/1", Leave(Reason::Class(Class::Mfa))),
+            ("/nodes/default/x", Leave(Reason::Class(Class::Presence))),
+            ("/custom/x", Leave(Reason::Unknown)),
+            ("x", Leave(Reason::Unknown)),
         ],
     );
     // A short prefix in `include` adds unknown keys, but never a known secret.
@@ -111,18 +111,18 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
         &wide,
         &[
             ("/custom/x", Take),
-            ("/authorities/host/x", Leave(Why::Class(Class::Authorities))),
-            ("/web/users/alice/pwd", Leave(Why::Class(Class::Passwords))),
-            ("/web/users/alice/new", Leave(Why::Class(Class::Passwords))),
+            ("/authorities/host/x", Leave(Reason::Class(Class::Authorities))),
+            ("/web/users/alice/pwd", Leave(Reason::Class(Class::Passwords))),
+            ("/web/users/alice/new", Leave(Reason::Class(Class::Passwords))),
             ("/web/users/alice/params", Take),
         ],
     );
     let named = filter(Rules { include: texts(&["/db/"]), exclude: texts(&["/roles/admin"]), ..rules });
-    check(&named, &[("/db/x", Take), ("/roles/admin/params", Leave(Why::Prefix)), ("/roles/access/params", Take)]);
+    check(&named, &[("/db/x", Take), ("/roles/admin/params", Leave(Reason::Prefix)), ("/roles/access/params", Take)]);
 }
 
 /// Returns the replacement of one value.
-fn masked(filter: &Filter, key: &str, value: &str) -> Result<String, Why> {
+fn masked(filter: &Filter, key: &str, value: &str) -> Result<String, Reason> {
     let mut out = b"what was there".to_vec();
     let masked = filter.mask(key.as_bytes(), value.as_bytes(), &mut out)?;
     Ok(if masked { String::from_utf8(out).unwrap() } else { value.to_owned() })
@@ -146,8 +146,8 @@ fn values_are_replaced_whole_or_field_by_field() {
     );
     assert_eq!(masked(&filter, "/a/b/k", r#"{"spec":{"x":7,"y":8}}"#).unwrap(), r#"{"spec":{"x":1}}"#);
     assert_eq!(masked(&filter, "/a/k", r#"{ "q": 1 }"#).unwrap(), r#"{ "q": 1 }"#);
-    assert_eq!(masked(&filter, "/a/k", "$2a$10$secret"), Err(Why::NotJson));
-    assert_eq!(masked(&filter, "/a/k", ""), Err(Why::NotJson));
+    assert_eq!(masked(&filter, "/a/k", "$2a$10$secret"), Err(Reason::NotJson));
+    assert_eq!(masked(&filter, "/a/k", ""), Err(Reason::NotJson));
     assert_eq!(masked(&filter, "/a/v/k", "$2a$10$secret").unwrap(), "fixed");
     assert_eq!(masked(&filter, "/a/v/k", "fixed").unwrap(), "fixed");
     for (key, needs) in [("/a/k", Needs::Value), ("/a/v/k", Needs::Presence), ("/b", Needs::Nothing)] {
@@ -163,7 +163,7 @@ fn test_cluster_gets_users_without_credentials() {
     let wanted = r#"{"kind":"user","spec":{"roles":["access"]}}"#;
     assert_eq!(plain.needs(b"/web/users/alice/params"), Needs::Value);
     assert_eq!(masked(&plain, "/web/users/alice/params", user).unwrap(), wanted);
-    assert_eq!(masked(&plain, "/web/users/alice/params", "gob"), Err(Why::NotJson));
+    assert_eq!(masked(&plain, "/web/users/alice/params", "gob"), Err(Reason::NotJson));
     assert_eq!(plain.needs(b"/roles/access/params"), Needs::Nothing);
     let more = filter(Rules { replace: vec![field("/web/users/", &["kind"], Some("0"))], ..rules });
     assert_eq!(masked(&more, "/web/users/alice/params", user).unwrap(), wanted.replace("\"user\"", "0"));
@@ -178,7 +178,7 @@ fn renamed_key_gets_the_verdict_of_its_original() {
     });
     let said = |image: &str| filter.verdict_of_image(image.as_bytes(), &mut Vec::new());
     assert_eq!(said("/b/x"), Some(Take));
-    assert_eq!(said("/b/secret/x"), Some(Leave(Why::Prefix)));
+    assert_eq!(said("/b/secret/x"), Some(Leave(Reason::Prefix)));
     assert_eq!(said("/a/x"), None, "no image has this key");
     assert_eq!(said("/c"), Some(Take));
 }

@@ -44,7 +44,7 @@ pub(super) struct Back {
     pub(super) group: Option<Group>,
     /// How many bytes of the group are durable.
     done: usize,
-    /// How many segments of the group were begun.
+    /// How many of the group's segment files were already created.
     begun: usize,
     /// Empty buffers for the next group.
     pub(super) spare: Group,
@@ -56,7 +56,7 @@ pub(super) struct Back {
 }
 
 impl Back {
-    /// Creates the disk side of a writer. `keep` is the number of bytes that may wait for the disk.
+    /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(super) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
         let (spare, mark) = (Group::default(), MarkFile::default());
         Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, mark, dead: false }
@@ -70,22 +70,21 @@ impl Back {
     pub(super) fn write(&mut self) -> Result<Option<u64>> {
         if self.dead {
             return Err(Error::config(
-                "write to the journal: its disk failed earlier; check the disk, then restart driftless",
+                "cannot write to the journal: its disk failed earlier; check the disk, then restart driftless",
             ));
         }
         let Some(mut group) = self.group.take() else { return Ok(None) };
-        let written = self.pieces(&group);
-        if let Err(failure) = written {
+        if let Err(failure) = self.write_segments(&group) {
             let left = group.bytes.len() - self.done;
             self.group = Some(group);
             return Err(match failure {
                 WriteFailure::Full(error) => {
-                    Error::transient(format!("write to the journal: its disk has no room for {left} more bytes"))
+                    Error::transient(format!("cannot write to the journal: its disk has no room for {left} more bytes"))
                         .because(error)
                 }
                 WriteFailure::Broken(error) => {
                     self.dead = true;
-                    Error::config("write to the journal: its disk failed; check the disk, then restart driftless")
+                    Error::config("cannot write to the journal: its disk failed; check it, then restart driftless")
                         .because(error)
                 }
             });
@@ -107,7 +106,7 @@ impl Back {
     }
 
     /// Writes the rest of the group, segment by segment.
-    fn pieces(&mut self, group: &Group) -> Result<(), WriteFailure> {
+    fn write_segments(&mut self, group: &Group) -> Result<(), WriteFailure> {
         while self.done < group.bytes.len() {
             if let Some(begin) = group.begins.get(self.begun).filter(|begin| begin.at == self.done) {
                 let file = create(&*self.disk, &segment_name(begin.first), &begin.head)?;

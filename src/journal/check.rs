@@ -15,7 +15,7 @@ use super::segment::segments;
 use crate::error::Fault;
 use crate::model::{Finding, Level, Micros};
 
-/// LIMIT: the check warns if the disk has less than `max_bytes` / `NEARLY_FULL` bytes for the journal.
+/// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.
 const NEARLY_FULL: u64 = 10;
 
 /// The settings and the time against which [`check`] compares a journal.
@@ -31,40 +31,37 @@ pub struct Expected {
 
 /// Returns all problems of the journal in `folder`, which need not exist yet.
 pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let mut add = |level, what: String, mend: &str| found.push(Finding::new(level, what, mend));
-    let there = folder.ancestors().find(|path| symlink_metadata(path).is_ok()).unwrap_or(Path::new("."));
-    if access(there, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).is_err() || !there.is_dir() {
+    let existing = folder.ancestors().find(|path| symlink_metadata(path).is_ok()).unwrap_or(Path::new("."));
+    if access(existing, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).is_err() || !existing.is_dir() {
         let what = format!(
             "driftless cannot keep the journal in {}: {} is not a folder that it can write to",
             folder.display(),
-            there.display()
+            existing.display()
         );
-        add(Level::Error, what, "let this user write there, or choose another `state_dir`");
-        return found;
+        return vec![Finding::new(Level::Error, what, "let this user write there, or choose another `state_dir`")];
     }
-    let mut used = 0;
-    if there == folder {
-        used = private(folder, &mut add);
-        contents(folder, keys, expected, &mut add);
+    let (mut found, mut used) = (Vec::new(), 0);
+    if existing == folder {
+        used = check_modes(folder, &mut found);
+        found.extend(check_contents(folder, keys, expected));
     }
-    if let Some(free) = free(there) {
+    if let Some(free) = free(existing) {
         let room = free.saturating_add(used);
         if room < expected.max_bytes / NEARLY_FULL {
             let (room, most) = (room >> 20, expected.max_bytes >> 20);
             let what = format!(
-                "the journal may take {most} MiB, but the disk of {} has only {room} MiB for it; when the disk is \
+                "the journal may grow to {most} MiB, but the disk of {} has only {room} MiB for it; when the disk is \
                  full, driftless pauses reading the source",
-                there.display()
+                existing.display()
             );
-            add(Level::Warning, what, "make room, or set a smaller `max_bytes`");
+            found.push(Finding::new(Level::Warning, what, "make room, or set a smaller `max_bytes`"));
         }
     }
     found
 }
 
 /// Reports a folder or files that other users may access. Returns the total size of the files.
-fn private(folder: &Path, add: &mut impl FnMut(Level, String, &str)) -> u64 {
+fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
     let mut bytes = 0;
     let inside = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| (entry.path(), "chmod 600"));
     for (path, chmod) in std::iter::once((folder.to_owned(), "chmod 700")).chain(inside) {
@@ -75,7 +72,7 @@ fn private(folder: &Path, add: &mut impl FnMut(Level, String, &str)) -> u64 {
                 "other users can access {}, and the journal holds the private keys of a cluster",
                 path.display()
             );
-            add(Level::Error, what, &format!("run {chmod} {}", path.display()));
+            found.push(Finding::new(Level::Error, what, format!("run {chmod} {}", path.display())));
         }
         if metadata.is_file() {
             bytes += metadata.len();
@@ -85,31 +82,27 @@ fn private(folder: &Path, add: &mut impl FnMut(Level, String, &str)) -> u64 {
 }
 
 /// Checks whether the newest part of an existing journal is readable, and whether its newest snapshot is too old.
-fn contents(folder: &Path, keys: &Keys, expected: Expected, add: &mut impl FnMut(Level, String, &str)) {
+fn check_contents(folder: &Path, keys: &Keys, expected: Expected) -> Option<Finding> {
     let disk = Arc::new(Folder::at(folder)) as Arc<dyn Disk>;
     if segments(&*disk).is_ok_and(|all| all.is_empty()) {
-        return;
+        return None;
     }
     if let Err(error) = reached(&disk, keys) {
-        return match error.fault() {
-            Fault::Corrupt => add(
+        return Some(match error.fault() {
+            Fault::Corrupt => Finding::new(
                 Level::Warning,
                 format!("the journal is damaged at its end: {error}"),
                 "nothing to do: `run` removes the damaged part and reads it again from the source; if the source no \
                  longer has it, `run` resyncs the copy",
             ),
-            _ => add(Level::Error, error.to_string(), ""),
-        };
+            _ => Finding::new(Level::Error, error.to_string(), ""),
+        });
     }
-    let Some(every) = expected.snapshot_every else { return };
-    let newest = snapshots(&disk, keys).ok().and_then(|all| all.last().map(|snapshot| snapshot.ended_at));
-    if newest.is_some_and(|ended| expected.now.saturating_sub(ended) > every.saturating_mul(2)) {
-        add(
-            Level::Warning,
-            "the newest snapshot in the journal is older than twice `snapshot_every`".to_owned(),
-            "start `run` or `capture`; if one is running, its log says why it takes no snapshot",
-        );
-    }
+    let every = expected.snapshot_every?;
+    let ended = snapshots(&disk, keys).ok()?.last()?.ended_at;
+    let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
+    let remedy = "start `run` or `capture`; if one is running, its log says why it takes no snapshot";
+    (expected.now.saturating_sub(ended) > every.saturating_mul(2)).then(|| Finding::new(Level::Warning, what, remedy))
 }
 
 #[cfg(test)]
@@ -154,7 +147,7 @@ mod tests {
     #[test]
     fn each_problem_is_reported() {
         let site = journal(None);
-        only(&said(&site, Expected { now: 1001, ..EXPECTED }), Level::Warning, "older than twice");
+        only(&said(&site, Expected { now: 1001, ..EXPECTED }), Level::Warning, "older than two");
         assert_eq!(said(&site, Expected { now: 1001, snapshot_every: None, ..EXPECTED }), []);
         only(&said(&site, Expected { max_bytes: u64::MAX, ..EXPECTED }), Level::Warning, "pauses reading the source");
         let segment = site.path().join("journal").join(crate::journal::format::segment_name(1));

@@ -28,7 +28,8 @@
 //! far, the number of the last snapshot, and the list of snapshots. So the newest segment alone tells how far the
 //! journal reaches. The first frames of all segments serve as the index by position and by time.
 //!
-//! No input causes a panic, and a corrupt count or length causes no large allocation. Pure: does no I/O.
+//! Errors say only what is wrong; the reader adds the segment and the offset. No input causes a panic, and a corrupt
+//! count or length causes no large allocation. Pure: does no I/O.
 
 use bincode::config::{Configuration, Fixint, LittleEndian, NoLimit};
 use bincode::{BorrowDecode, Encode};
@@ -113,7 +114,7 @@ impl<'a> StoredPosition<'a> {
             (0, 0) if self.at.is_empty() => Ok(Position::Start),
             (1, 0..ORDINAL_MAX) => Ok(Position::At { at: self.at.into(), ordinal: self.ordinal }),
             (2, 0) if self.at.is_empty() => Ok(Position::End),
-            _ => Err(broken("a position has an unknown type")),
+            _ => Err(Error::corrupt("a position has an unknown type")),
         }
     }
 }
@@ -134,21 +135,17 @@ pub struct Snapshot {
     pub ended_at: Micros,
 }
 
-/// Returns the error for bytes that are not valid records. `what` says what is wrong with them.
-pub(super) fn broken(what: &str) -> Error {
-    Error::corrupt(format!("read records of the journal: {what}"))
-}
-
-pub(super) fn put(out: &mut Vec<u8>, value: impl Encode) {
-    bincode::encode_into_std_write(value, out, CONFIG).expect("encoding a record into a vector must succeed");
+/// Writes the encoded `value` to `out`, which must have room for it.
+pub(super) fn put(out: &mut impl std::io::Write, value: impl Encode) {
+    bincode::encode_into_std_write(value, out, CONFIG).expect("the buffer must have room for the encoded value");
 }
 
 /// Decodes the value at the beginning of `bytes`, and moves `bytes` past it.
 pub(super) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<T> {
     // Drop the library's own error: it could quote the data.
-    let (value, used) =
-        bincode::borrow_decode_from_slice(bytes, CONFIG).map_err(|_| broken("a record is incomplete or invalid"))?;
-    *bytes = bytes.get(used..).ok_or_else(|| broken("a record is incomplete"))?;
+    let (value, used) = bincode::borrow_decode_from_slice(bytes, CONFIG)
+        .map_err(|_| Error::corrupt("a record is incomplete or invalid"))?;
+    *bytes = bytes.get(used..).ok_or_else(|| Error::corrupt("a record is incomplete"))?;
     Ok(value)
 }
 
@@ -164,12 +161,12 @@ pub(super) fn take_checkpoint(bytes: &mut &[u8]) -> Result<Checkpoint> {
     let count: u32 = take(bytes)?;
     let mut positions = Checkpoint::default();
     for _ in 0..count {
-        let (partition, place): (&str, StoredPosition<'_>) = take(bytes)?;
+        let (partition, stored): (&str, StoredPosition<'_>) = take(bytes)?;
         let partition = PartitionId::new(partition);
         if positions.names(&partition) {
-            return Err(broken("a partition appears twice"));
+            return Err(Error::corrupt("a partition appears twice"));
         }
-        positions.advance(&partition, &place.position()?);
+        positions.advance(&partition, &stored.position()?);
     }
     Ok(positions)
 }

@@ -59,7 +59,8 @@ impl Key {
         Self { id: u64::from_le_bytes(id), extracted }
     }
 
-    /// Reads a key from text: 64 hexadecimal digits, or base64 (either alphabet) of 32 bytes. Ignores space around it.
+    /// Reads a key from text: 64 hexadecimal digits, or 32 bytes in standard or URL-safe base64. Ignores space around
+    /// it.
     ///
     /// # Errors
     /// Config, when `text` is neither.
@@ -68,7 +69,7 @@ impl Key {
         let bytes = if text.len() == 2 * KEY { hex(text) } else { base64(text) };
         bytes.map(|bytes| Self::new(&bytes)).ok_or_else(|| {
             Error::config(format!(
-                "read a key of the journal: it must be {KEY} bytes, as {} hexadecimal digits or as base64",
+                "cannot read a key of the journal: it must be {KEY} bytes, as {} hexadecimal digits or as base64",
                 2 * KEY
             ))
         })
@@ -94,7 +95,7 @@ fn hex(text: &str) -> Option<[u8; KEY]> {
     bytes.try_into().ok()
 }
 
-/// Decodes a key from base64, in either alphabet. The unused bits of the last digit must be zero. Otherwise several
+/// Decodes a key from standard or URL-safe base64. The unused bits of the last digit must be zero. Otherwise several
 /// texts would be the same key.
 fn base64(text: &str) -> Option<[u8; KEY]> {
     let text = text.strip_suffix('=').unwrap_or(text).replace('-', "+").replace('_', "/");
@@ -108,7 +109,7 @@ impl fmt::Debug for Key {
 }
 
 /// The key that encrypts new segments, if any, and the keys of older segments.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Keys {
     current: Option<Key>,
     old: BTreeMap<u64, Key>,
@@ -140,15 +141,10 @@ impl Keys {
         let current = self.current.as_ref().filter(|key| key.id == id);
         current.or_else(|| self.old.get(&id)).ok_or_else(|| {
             Error::config(format!(
-                "read the journal: a segment is encrypted with key {id:016x}; set it as `key`, or add it to `old_keys`"
+                "cannot read the journal: a segment is encrypted with key {id:016x}; set it as `key`, or add it to \
+                 `old_keys`"
             ))
         })
-    }
-}
-
-impl fmt::Debug for Keys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Keys({:?}, old {:?})", self.current, self.old.values())
     }
 }
 

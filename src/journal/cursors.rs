@@ -15,6 +15,8 @@
 //! retention first marks the reader as *outrun* in the reader's file. A reader is *invalidated* if the source's history
 //! was replaced, for example from a backup. A reader whose file is damaged counts as needing everything.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use super::codec::{put, take};
 use super::files::{Disk, failed, replace};
 use crate::error::{Error, Result, is_full};
@@ -24,6 +26,7 @@ const MAGIC: &[u8; 8] = b"driftrdr";
 const VERSION: u16 = 1;
 const LENGTH: usize = 32;
 const ENDING: &str = ".reader";
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 /// LIMIT: how many bytes a reader's name may take in the name of its file.
 const NAME_MAX: usize = 240;
 
@@ -89,16 +92,16 @@ impl Cursor {
         let written = replace(disk, &file, &bytes).or_else(|error| match is_full(error.kind()) {
             // Save the position even on a full disk, in place: retention can free space only when readers advance. A
             // power loss may tear this write. Then the reader counts as needing everything until the next write.
-            true => disk.open(&file).map_err(|_| error).and_then(|mut place| {
-                place.write(0, &bytes)?;
-                place.sync()
+            true => disk.open(&file).map_err(|_| error).and_then(|mut existing| {
+                existing.write(0, &bytes)?;
+                existing.sync()
             }),
             false => Err(error),
         });
         written.map_err(|error| failed(format!("save the position of journal reader {}", self.name), error))
     }
 
-    /// Unregisters the reader `name`, so that retention keeps nothing for it. Does nothing if it is not registered.
+    /// Unregisters the reader `name`, so that retention no longer keeps its frames. An unknown name is no error.
     ///
     /// # Errors
     /// Config, when the disk fails.
@@ -111,7 +114,8 @@ impl Cursor {
         }
     }
 
-    /// Returns all registered readers, by name. A reader whose file is damaged counts as needing everything.
+    /// Returns all registered readers, sorted by file name. A reader whose file is damaged counts as needing
+    /// everything.
     ///
     /// # Errors
     /// Config, when the folder cannot be read.
@@ -149,16 +153,9 @@ fn sum(name: &str, bytes: &[u8]) -> u32 {
 }
 
 fn file_name(name: &str) -> Result<String> {
-    use std::fmt::Write as _;
-    let mut out = String::new();
-    for byte in name.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'_' | b'-' => out.push(char::from(byte)),
-            _ => write!(out, "%{byte:02X}").expect("writing to a string must succeed"),
-        }
-    }
+    let out = utf8_percent_encode(name, ESCAPED).to_string();
     if name.is_empty() || out.len() > NAME_MAX {
-        return Err(Error::config(format!("register a reader of the journal: its name {name:?} is empty or too long")));
+        return Err(Error::config(format!("cannot register journal reader {name:?}: its name is empty or too long")));
     }
     Ok(out + ENDING)
 }

@@ -47,12 +47,12 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let (read, end) = all(&faulty);
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let torn = match end.unwrap() {
-                Given::Torn(cut) => {
+                Fetched::Torn(cut) => {
                     assert_eq!((cut.segment.as_str(), cut.at + cut.bytes), (name.as_str(), length as u64));
                     Some(cut)
                 }
                 other => {
-                    assert_eq!(other, Given::End);
+                    assert_eq!(other, Fetched::End);
                     None
                 }
             };
@@ -64,7 +64,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let more = simple(&faulty, 1, options(1 << 20, current));
             let (again, end) = all(&faulty);
             assert_eq!(again, [&read[..], &more[..]].concat(), "cut at {length}");
-            assert_eq!(end.unwrap(), Given::End);
+            assert_eq!(end.unwrap(), Fetched::End);
             for newer in segments(&faulty).unwrap().iter().filter(|first| **first > 1) {
                 faulty.remove(&segment_name(*newer)).unwrap();
             }
@@ -117,7 +117,7 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
         assert_eq!(read, wrote[..read.len()], "byte {at}");
         match end {
             Err(error) => assert!(at < frames[5] && error.fault() == Fault::Corrupt, "byte {at}: {error}"),
-            Ok(end) => assert!(at >= frames[5] && matches!(end, Given::Torn(_)), "byte {at}: {end:?}"),
+            Ok(end) => assert!(at >= frames[5] && matches!(end, Fetched::Torn(_)), "byte {at}: {end:?}"),
         }
     }
 }
@@ -161,7 +161,7 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
     crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(2))]), run(&one(2)))]);
     assert!(end(&faulty).contains("does not begin at the positions where the previous one ended"), "{}", end(&faulty));
     crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(1))]), run(&one(1)))]);
-    assert_eq!(all(&faulty).1.unwrap(), Given::End, "with the right positions, the segment is accepted");
+    assert_eq!(all(&faulty).1.unwrap(), Fetched::End, "with the right positions, the segment is accepted");
     // First a segment lacks its `state` record, then it has two.
     crafted(&faulty, 2, [1; 16], &[run(&one(1))]);
     assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
@@ -181,7 +181,7 @@ fn damage_report_names_segment_offset_and_frame() {
     faulty.put(&name, bytes);
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut next = || reader.next(&mut crate::model::Batch::unpooled(), usize::MAX, u64::MAX);
-    assert_eq!(next().unwrap(), Given::Run);
+    assert_eq!(next().unwrap(), Fetched::Run);
     let text = next().unwrap_err().to_string();
     assert!(text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"), "{text}");
     assert!(!text.contains("planted"), "{text}");
@@ -283,7 +283,7 @@ fn damaged_end_is_cut_off_only_on_request() {
         // The source sends the lost changes again.
         let again = simple(&copy, 12 - found.last as u32, cut());
         let (read, end) = all(&copy);
-        assert_eq!((read, end.unwrap()), (wrote.clone(), Given::End), "byte {at}");
+        assert_eq!((read, end.unwrap()), (wrote.clone(), Fetched::End), "byte {at}");
         assert_eq!(again, wrote[found.last as usize..]);
     }
 }
@@ -311,7 +311,7 @@ fn full_disk_pauses_writing_without_loss() {
                 assert!(error.to_string().contains("no room"), "{error}");
                 assert!(writer.back().group.is_some() && writer.durable() < sequence, "the group waits for room");
                 // What is on the disk now is sound, and the writer accepts more.
-                assert_eq!(all(&faulty).1.unwrap(), Given::End);
+                assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
             }
         }
         faulty.room(None);
@@ -319,7 +319,7 @@ fn full_disk_pauses_writing_without_loss() {
         assert!(writer.back().group.is_none());
     }
     let (read, end) = all(&faulty);
-    assert_eq!((read, end.unwrap()), (wrote, Given::End));
+    assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn full_disk_within_a_group_writes_nothing_twice() {
         faulty.room(None);
         writer.commit().unwrap();
         let (read, end) = all(&faulty);
-        assert_eq!((read, end.unwrap()), (wrote, Given::End), "room {room}, {first:?}");
+        assert_eq!((read, end.unwrap()), (wrote, Fetched::End), "room {room}, {first:?}");
         assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());
     }
 }
@@ -431,7 +431,7 @@ proptest! {
         prop_assert!(read.len() >= safe, "{} of {safe}", read.len());
         prop_assert_eq!(&read[..], &wrote[..read.len()]);
         let (writer, found) = Writer::open(disk(&faulty), options(segment_bytes, current)).unwrap();
-        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(Given::Torn(_))));
+        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(Fetched::Torn(_))));
         prop_assert_eq!(found.damage, None);
         let (again, end) = all(&faulty);
         prop_assert_eq!(&rows(&again), &read);
@@ -524,12 +524,12 @@ fn segment_that_begins_during_a_read_is_no_damage() {
             let mut batch = crate::model::Batch::unpooled();
             reader.next(&mut batch, usize::MAX, u64::MAX).unwrap()
         };
-        assert_eq!(next(), Given::Run, "{at}");
+        assert_eq!(next(), Fetched::Run, "{at}");
         *meanwhile.act.lock().unwrap() = Some(Box::new(move || write(1)));
-        if next() == Given::End {
-            assert_eq!(next(), Given::Run, "{at}");
+        if next() == Fetched::End {
+            assert_eq!(next(), Fetched::Run, "{at}");
         }
         assert!(meanwhile.act.lock().unwrap().is_none(), "{at}: the write must happen during the read");
-        assert_eq!(next(), Given::End, "{at}");
+        assert_eq!(next(), Fetched::End, "{at}");
     }
 }

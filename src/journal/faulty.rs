@@ -150,8 +150,8 @@ impl Faulty {
         copy
     }
 
-    /// Cuts the power. Afterwards, each name has its current file or its last durable one. Of a file's unsynced data,
-    /// all, nothing, or pieces of 16 bytes are left. `dice` decides.
+    /// Simulates a power loss. Each unsynced creation, renaming or removal of a file may be undone. A file keeps all of
+    /// its unsynced data, none of it, or some pieces of 16 bytes. `dice` makes these random choices.
     pub(super) fn power_loss(&self, mut dice: impl FnMut(usize) -> usize) {
         let mut state = self.state();
         let state = &mut *state;

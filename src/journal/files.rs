@@ -74,17 +74,15 @@ impl Folder {
     /// Config, when the folder cannot be created, other users can access it or a file in it, or another process writes
     /// there. Transient, when the disk is full.
     pub fn own(path: &Path) -> Result<Self> {
-        let what = || format!("open the journal in {}", path.display());
-        let refused = |error| failed(what(), error);
+        let attempt = format!("open the journal in {}", path.display());
+        let refused = |error| failed(&attempt, error);
+        let refuse = |why: &str| Err(Error::config(why).during(&attempt));
         make(path).map_err(refused)?;
         // The journal holds the private keys of a cluster. Do not change the mode of a folder that an operator has
         // opened to others: it may be the wrong folder.
         let open = |found: io::Result<Metadata>| Ok(found?.permissions().mode() & 0o077 != 0);
         if open(std::fs::metadata(path)).map_err(refused)? {
-            return Err(Error::config(format!(
-                "{}: other users can access that folder; run `chmod 700` on it",
-                what()
-            )));
+            return refuse("other users can access that folder; run `chmod 700` on it");
         }
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -92,10 +90,7 @@ impl Folder {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(Error::config(format!(
-                    "{}: another process writes there; stop it, or set another `name` or `state_dir`",
-                    what()
-                )));
+                return refuse("another process writes there; stop it, or set another `name` or `state_dir`");
             }
             Err(TryLockError::Error(error)) => return Err(refused(error)),
         }
@@ -106,10 +101,7 @@ impl Folder {
             // Another process may be replacing the file of a registered reader right now.
             let gone = found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
             if !gone && found.map_err(refused)? {
-                return Err(Error::config(format!(
-                    "{}: other users can access its file {name}; run `chmod 600` on it",
-                    what()
-                )));
+                return refuse(&format!("other users can access its file {name}; run `chmod 600` on it"));
             }
         }
         Ok(folder)
@@ -127,17 +119,16 @@ fn make(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how many more bytes a user without privileges may write at `path`, or `None` if the file system does not
-/// say.
+/// Returns how many more bytes a user without privileges may write at `path`, or `None` if that is unknown.
 pub(super) fn free(path: &Path) -> Option<u64> {
     let disk = statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Converts the I/O error of `attempt`. A full disk is a transient error; any other failure is a Config error.
-pub(super) fn failed(attempt: impl Into<String>, error: io::Error) -> Error {
+pub(super) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
     let fault = if is_full(error.kind()) { Fault::Transient } else { Fault::Config };
-    Error::new(fault, attempt).because(error)
+    Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 
 /// Replaces the contents of the small file `name` atomically and durably.
@@ -205,15 +196,15 @@ impl DiskFile for File {
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut place = at;
+        let mut offset = at;
         for piece in bytes.chunks(STEP) {
-            self.write_all_at(piece, place)?;
+            self.write_all_at(piece, offset)?;
             if piece.len() == STEP {
                 // Lets the disk start on this piece while the rest is copied, which shortens the fsync. An error does
                 // no harm.
-                fadvise(&*self, place, NonZero::new(STEP as u64), Advice::DontNeed).unwrap_or_default();
+                fadvise(&*self, offset, NonZero::new(STEP as u64), Advice::DontNeed).unwrap_or_default();
             }
-            place += piece.len() as u64;
+            offset += piece.len() as u64;
         }
         Ok(())
     }

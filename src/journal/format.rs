@@ -29,10 +29,10 @@
 //! ```
 //!
 //! The salt is part of each checksum. So a frame is valid only in its own segment, even if a crash brings back an old
-//! disk block. The salt also keeps users' values from looking like a frame. The salt of the previous segment exposes a
-//! segment that was restored from an older copy of the folder. A broken frame is either damage or a torn tail, which is
-//! a write that a crash cut short. `settled` tells them apart: a broken frame is damage if a later frame says that it
-//! was durable.
+//! disk block. The salt also keeps users' values from looking like a frame. A head also names the salt of the previous
+//! segment. So a reader detects a segment from an older copy of the folder. A broken frame is either damage or a torn
+//! tail, which is a write that a crash cut short. `settled` tells them apart: a broken frame is damage if a later frame
+//! says that it was durable.
 //!
 //! Later versions must keep the layout of the first 76 bytes of a head, which end with a checksum. So readers can
 //! distinguish another version from damage. Pure: does no I/O. This file does not know what a payload holds.
@@ -49,10 +49,10 @@ const MARK: &[u8; 4] = b"dlf1";
 pub const FIXED: usize = 76;
 /// Size of a frame's head in bytes. The payload follows it.
 pub const FRAME: usize = 56;
-/// LIMIT: the longest lineage, in bytes. A lineage is the name of the source's backend, which is much shorter.
+/// LIMIT: the longest lineage, in bytes. A lineage is the name of the source's backend; real names are much shorter.
 pub const LINEAGE_MAX: usize = 4096;
-/// LIMIT: a frame's uncompressed size. One change may take half of it, so PostgreSQL's largest values (1 GB) do not
-/// fit.
+/// LIMIT: a frame's largest uncompressed size. One change may take at most half of it, so PostgreSQL's largest values
+/// (1 GB) do not fit.
 pub const RECORDS_MAX: usize = 1 << 30;
 /// LIMIT: bytes of a frame's payload in the file. Encryption adds a few bytes to the records.
 pub const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
@@ -63,7 +63,7 @@ const PACKED: u32 = 1;
 /// Random bytes that are new for each segment and part of its checksums.
 pub type Salt = [u8; 16];
 
-/// The head of a segment, which comes before the frames.
+/// The header of a segment file, which comes before the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentHead {
     /// What the journal was captured from: the name of the source's backend. All segments of a folder have the same
@@ -75,7 +75,7 @@ pub struct SegmentHead {
     pub made: Micros,
     /// The id of the key that encrypts the frames, if any.
     pub key: Option<u64>,
-    /// The random bytes of this segment.
+    /// Random bytes that are part of every checksum in this segment.
     pub salt: Salt,
     /// The salt of the previous segment; zero in the first segment.
     pub previous: Salt,
@@ -100,7 +100,7 @@ impl SegmentHead {
     pub fn encode(&self) -> Result<Vec<u8>> {
         if self.lineage.len() > LINEAGE_MAX {
             return Err(Error::config(format!(
-                "begin a journal: the name of its source is longer than {LINEAGE_MAX} bytes"
+                "cannot begin a journal: the name of its source is longer than {LINEAGE_MAX} bytes"
             )));
         }
         let mut out = Vec::with_capacity(FIXED + self.lineage.len() + 4);
@@ -146,7 +146,7 @@ impl SegmentHead {
     }
 }
 
-/// The head of a frame, which comes before the payload.
+/// The header of a frame, which comes before the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct FrameHead {
     /// Size of the payload in the file, in bytes.
@@ -157,7 +157,7 @@ pub struct FrameHead {
     pub packed: bool,
     /// The number of the frame in the journal, counted from 1.
     pub sequence: u64,
-    /// The sequence of the last frame that was durable when this one was made.
+    /// The sequence of the last frame that was already on disk when the writer created this frame.
     pub settled: u64,
     /// The earliest known commit time of the frame's changes; 0 if none is known.
     pub earliest: Micros,
@@ -172,14 +172,8 @@ impl FrameHead {
     pub fn sealed_part(&self) -> [u8; FRAME - 8] {
         let mut out = [0; FRAME - 8];
         let flags = u32::from(self.packed) * PACKED;
-        out[..4].copy_from_slice(MARK);
-        out[4..8].copy_from_slice(&self.length.to_le_bytes());
-        out[8..12].copy_from_slice(&self.records.to_le_bytes());
-        out[12..16].copy_from_slice(&flags.to_le_bytes());
-        out[16..24].copy_from_slice(&self.sequence.to_le_bytes());
-        out[24..32].copy_from_slice(&self.settled.to_le_bytes());
-        out[32..40].copy_from_slice(&self.earliest.to_le_bytes());
-        out[40..48].copy_from_slice(&self.latest.to_le_bytes());
+        let Self { length, records, sequence, settled, earliest, latest, .. } = *self;
+        put(&mut out.as_mut_slice(), (MARK, length, records, flags, sequence, settled, earliest, latest));
         out
     }
 

@@ -1,7 +1,7 @@
 //! Turns records into frames and back. Packs (compresses) the records if that saves enough, encrypts them if there is a
 //! key, and always adds checksums.
 //!
-//! Invariant: [`Opener::open`] returns exactly the records that [`Sealer::seal`] took, or nothing. Pure: does no I/O.
+//! Invariant: [`Opener::open`] returns exactly the records that [`Sealer::seal`] took, or it fails. Pure: does no I/O.
 
 use zstd::bulk::{Compressor, Decompressor};
 
@@ -9,7 +9,7 @@ use super::crypt::{Keys, SegmentKey, TAG};
 use super::format::{FRAME, FrameHead, RECORDS_MAX, Salt, SegmentHead, salted};
 use crate::error::{Error, Result};
 
-/// LIMIT: records of fewer bytes are not packed, because that saves less than it costs.
+/// LIMIT: records of fewer bytes are not packed, because compression would cost more than it saves.
 const PACK_MIN: usize = 256;
 /// The compression level: zstd's fastest ordinary one. It packs JSON to a third at several hundred MB/s.
 const LEVEL: i32 = 1;
@@ -102,12 +102,10 @@ impl Opener {
             return false;
         }
         let plain = match &self.key {
-            Some(key) => match key.open(head.sequence, &head.sealed_part(), payload) {
-                Some(plain) => plain,
-                None => return false,
-            },
-            None => payload,
+            Some(key) => key.open(head.sequence, &head.sealed_part(), payload),
+            None => Some(payload),
         };
+        let Some(plain) = plain else { return false };
         let length = head.records as usize;
         if !head.packed {
             out.extend_from_slice(plain);
@@ -118,8 +116,8 @@ impl Opener {
     }
 }
 
-fn failed(what: &str, error: std::io::Error) -> Error {
-    Error::bug(format!("{what} a frame of the journal: zstd could not be set up")).because(error)
+fn failed(verb: &str, error: std::io::Error) -> Error {
+    Error::bug(format!("cannot {verb} a frame of the journal: zstd failed to initialize")).because(error)
 }
 
 #[cfg(test)]

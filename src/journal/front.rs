@@ -12,8 +12,8 @@ use super::writer::{Options, Pack};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Micros, Position};
 
-/// A segment that begins within a group of frames.
-pub(super) struct Begin {
+/// The point in a group of frames at which a new segment begins.
+pub(super) struct SegmentStart {
     /// The offset of the segment's first frame in the group's bytes.
     pub(super) at: usize,
     /// The sequence of the segment's first frame, which is also in its file name.
@@ -26,13 +26,13 @@ pub(super) struct Begin {
 pub(super) struct Group {
     pub(super) bytes: Vec<u8>,
     /// The segments that begin within the group, in order.
-    pub(super) begins: Vec<Begin>,
+    pub(super) begins: Vec<SegmentStart>,
     /// The sequence of the group's last frame.
     pub(super) last: u64,
 }
 
-/// The segment for which frames are being made.
-struct Open {
+/// The segment to which new frames belong.
+struct OpenSegment {
     sealer: Sealer,
     tables: Tables,
     made: Micros,
@@ -40,10 +40,10 @@ struct Open {
     size: u64,
 }
 
-/// The frames that wait for the disk, and everything that is needed to make more.
+/// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
 pub(super) struct Front {
     pub(super) options: Options,
-    open: Option<Open>,
+    open: Option<OpenSegment>,
     /// The salt of the segment that was begun last.
     salt: Salt,
     /// The records of the frame that is being filled.
@@ -99,14 +99,14 @@ impl Front {
     }
 
     /// Fails if an earlier error has stopped this writer: see [`Front::die`].
-    pub(super) fn alive(&self) -> Result<()> {
-        self.dead.map_or(Ok(()), |why| Err(Error::config(format!("write to the journal: {why}"))))
+    pub(super) fn require_alive(&self) -> Result<()> {
+        self.dead.map_or(Ok(()), |why| Err(Error::config(format!("cannot write to the journal: {why}"))))
     }
 
     /// Turns the changes of a tail's `batch` into records, except those that the journal already has. Returns the
     /// sequence of the last frame that holds any of these records.
     pub(super) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
-        self.has_room()?;
+        self.require_room()?;
         fits(batch)?;
         let reached = &self.state.reached;
         let piece = match reached.names(&batch.partition) {
@@ -122,20 +122,20 @@ impl Front {
 
     /// Turns `batch` into a page of `snapshot`. Returns the sequence of the last frame that holds a part of that page.
     pub(super) fn page(&mut self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
-        self.has_room()?;
+        self.require_room()?;
         fits(batch)?;
-        self.writes(snapshot)?;
+        self.require_open_snapshot(snapshot)?;
         self.pieces(batch, Piece::whole(batch), Some(snapshot), now)
     }
 
     /// Fails if `snapshot` is not the one that is being written.
-    pub(super) fn writes(&self, snapshot: u64) -> Result<()> {
+    pub(super) fn require_open_snapshot(&self, snapshot: u64) -> Result<()> {
         if self.state.open_snapshot() == Some(snapshot) {
             return Ok(());
         }
         let text = format!(
-            "write to the journal: driftless gave up snapshot {snapshot}, because the disk was full, changes were \
-             lost, or another snapshot began"
+            "cannot write to the journal: driftless gave up snapshot {snapshot}, because the disk was full, changes \
+             were lost, or another snapshot began"
         );
         Err(Error::transient(text))
     }
@@ -150,11 +150,11 @@ impl Front {
     /// Turns `note` into a record, and returns the sequence of its frame. The beginning of a snapshot gets a new frame,
     /// because readers may start there. A gap ends its segment, because the same positions may occur again after it.
     pub(super) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
-        self.has_room()?;
+        self.require_room()?;
         if matches!(note, Note::Began { .. }) {
             self.seal();
         }
-        self.age(0, now)?;
+        self.roll_if_due(0, now)?;
         self.begin(now)?;
         records::encode_note(&mut self.records, note);
         let sequence = self.next;
@@ -183,16 +183,16 @@ impl Front {
         self.durable = last;
     }
 
-    fn has_room(&self) -> Result<()> {
-        self.alive()?;
+    fn require_room(&self) -> Result<()> {
+        self.require_alive()?;
         if self.under_way + self.waiting.bytes.len() + self.records.len() < self.options.waiting_bytes {
             return Ok(());
         }
-        Err(Error::transient("write to the journal: its disk is too slow, and the buffer in memory is full"))
+        Err(Error::transient("cannot write to the journal: its disk is too slow, and the buffer in memory is full"))
     }
 
     fn pieces(&mut self, batch: &Batch, mut piece: Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
-        self.age(batch.tables().len(), now)?;
+        self.roll_if_due(batch.tables().len(), now)?;
         let taken = self.take_pieces(batch, &mut piece, snapshot, now);
         // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
         taken.inspect_err(|_| self.die("an internal error left the last batch incomplete; restart driftless"))
@@ -216,9 +216,9 @@ impl Front {
         }
     }
 
-    /// Ends the current segment if it is too large or too old, or has no room for the definitions of `tables` more
-    /// tables.
-    fn age(&mut self, tables: usize, now: Micros) -> Result<()> {
+    /// Ends the current segment if it is too large or too old, or cannot define enough new tables. `tables` is the
+    /// number of definitions that must still fit.
+    fn roll_if_due(&mut self, tables: usize, now: Micros) -> Result<()> {
         let Some(open) = &self.open else { return Ok(()) };
         let size = open.size + self.records.len() as u64;
         let full = open.tables.all().len() + tables > TABLES_MAX || size >= self.options.segment_bytes;
@@ -227,7 +227,7 @@ impl Front {
 
     /// Ends the current segment. The next record begins a new one.
     fn roll(&mut self) -> Result<()> {
-        self.alive()?;
+        self.require_alive()?;
         self.seal();
         self.open = None;
         Ok(())
@@ -250,9 +250,9 @@ impl Front {
         };
         let bytes = head.encode()?;
         let sealer = Sealer::new(&head, &bytes, &options.keys)?;
-        self.open = Some(Open { sealer, tables: Tables::default(), made: now, size: bytes.len() as u64 });
+        self.open = Some(OpenSegment { sealer, tables: Tables::default(), made: now, size: bytes.len() as u64 });
         self.salt = salt;
-        self.waiting.begins.push(Begin { at: self.waiting.bytes.len(), first: self.next, head: bytes });
+        self.waiting.begins.push(SegmentStart { at: self.waiting.bytes.len(), first: self.next, head: bytes });
         records::encode_state(&mut self.records, &self.state);
         Ok(())
     }
@@ -276,8 +276,8 @@ impl Front {
             Pack::Never => false,
             Pack::Always => true,
             Pack::WherePays => {
-                let behind = self.under_way > 0 && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
-                (behind && !self.quick) || self.records.len() < self.options.frame_bytes
+                let backlog = self.under_way > 0 && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
+                (backlog && !self.quick) || self.records.len() < self.options.frame_bytes
             }
         };
         let before = self.waiting.bytes.len();
@@ -292,11 +292,9 @@ impl Front {
 
 /// Fails if a change of `batch` is too large for a frame, or comes after the end of its partition.
 fn fits(batch: &Batch) -> Result<()> {
+    let partition = &batch.partition;
     if batch.is_open() && *batch.upto() == Position::End {
-        let partition = &batch.partition;
-        return Err(Error::bug(format!(
-            "write to the journal: a change of {partition} comes after the end of that partition"
-        )));
+        return Err(Error::bug(format!("cannot write to the journal: {partition} has a change after its end")));
     }
     let most = RECORDS_MAX / 2;
     if batch.bytes() <= most
@@ -304,6 +302,6 @@ fn fits(batch: &Batch) -> Result<()> {
     {
         return Ok(());
     }
-    let (partition, most) = (&batch.partition, most >> 20);
-    Err(Error::rejected(format!("write to the journal: a change of {partition} is larger than {most} MiB")))
+    let mib = most >> 20;
+    Err(Error::rejected(format!("cannot write to the journal: a change of {partition} is larger than {mib} MiB")))
 }

@@ -32,11 +32,11 @@ impl Dice {
 
 /// Adds what a reader returned to `out`, one line for each change, mark and note. So the lines do not depend on how
 /// changes are cut into batches.
-fn lines(out: &mut Vec<String>, given: &Given, batch: &Batch) {
+fn lines(out: &mut Vec<String>, given: &Fetched, batch: &Batch) {
     match given {
-        Given::Note(note) => out.push(format!("{note:?}")),
-        Given::End | Given::Torn(_) => {}
-        Given::Run | Given::Page(_) => {
+        Fetched::Note(note) => out.push(format!("{note:?}")),
+        Fetched::End | Fetched::Torn(_) => {}
+        Fetched::Run | Fetched::Page(_) => {
             for index in 0..=batch.len() {
                 for mark in batch.marks().iter().filter(|mark| mark.changes == index) {
                     out.push(format!("{given:?} {} mark {}", batch.partition, mark.upto));
@@ -116,33 +116,33 @@ fn write(dice: &mut Dice) -> History {
             0..10 => {
                 let batch = batch(dice, number, writer.reached().get(&partition).clone());
                 writer.append(&batch, 0).unwrap();
-                lines(&mut wrote, &Given::Run, &batch);
+                lines(&mut wrote, &Fetched::Run, &batch);
             }
             10 => {
                 let head = writer.reached();
                 let id = writer.begin_snapshot(&head, 5).unwrap();
                 snapshot = Some(id);
-                lines(&mut wrote, &Given::Note(Note::Began { snapshot: id, at: 5, head }), &Batch::unpooled());
+                lines(&mut wrote, &Fetched::Note(Note::Began { snapshot: id, at: 5, head }), &Batch::unpooled());
             }
             11 | 12 if snapshot.is_some() => {
                 let id = snapshot.unwrap();
                 let mut batch = batch(dice, 9, Position::Start);
                 batch.steps = Steps::Key;
                 writer.append_page(id, &batch, 0).unwrap();
-                lines(&mut wrote, &Given::Page(id), &batch);
+                lines(&mut wrote, &Fetched::Page(id), &batch);
             }
             13 if snapshot.is_some() => {
                 let (id, head) = (snapshot.take().unwrap(), writer.reached());
                 writer.end_snapshot(id, &head, true, 6).unwrap();
                 let note = Note::Ended { snapshot: id, at: 6, whole: true, head };
-                lines(&mut wrote, &Given::Note(note), &Batch::unpooled());
+                lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
             }
             14 => {
                 let lost = [(partition.clone(), writer.reached().get(&partition).clone())].into_iter().collect();
                 writer.gap(&[partition], "by chance", 7).unwrap();
                 snapshot = None;
                 let note = Note::Gap { at: 7, why: "by chance".into(), lost };
-                lines(&mut wrote, &Given::Note(note), &Batch::unpooled());
+                lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
             }
             15 => {
                 writer.commit().unwrap();
@@ -171,12 +171,12 @@ fn write(dice: &mut Dice) -> History {
 }
 
 /// Returns everything that `reader` still returns, as lines, and how it ended.
-fn read(mut reader: Reader, dice: &mut Dice) -> (Vec<String>, Result<Given, Error>) {
+fn read(mut reader: Reader, dice: &mut Dice) -> (Vec<String>, Result<Fetched, Error>) {
     let mut out = Vec::new();
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, dice.roll(200), u64::MAX) {
-            Ok(given) if !matches!(given, Given::End | Given::Torn(_)) => lines(&mut out, &given, &batch),
+            Ok(given) if !matches!(given, Fetched::End | Fetched::Torn(_)) => lines(&mut out, &given, &batch),
             end => return (out, end),
         }
     }
@@ -189,7 +189,7 @@ fn starts(history: &History) -> BTreeMap<u64, usize> {
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Given::End | Given::Torn(_) => break,
+            Fetched::End | Fetched::Torn(_) => break,
             given => {
                 let before = out.len();
                 lines(&mut out, &given, &batch);
@@ -338,7 +338,7 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
     writer.append(&more, 0).unwrap();
     writer.commit().unwrap();
     let mut added = Vec::new();
-    lines(&mut added, &Given::Run, &more);
+    lines(&mut added, &Fetched::Run, &more);
     let oldest = segments(disk).unwrap()[0];
     let (given, end) = read(Reader::at_beginning(handle, keys(None)).unwrap(), dice);
     let Some(start) = starts.get(&oldest).copied() else {
@@ -348,7 +348,7 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
     match end {
         Ok(end) => {
             let last = starts.get(&(found.last + 1)).copied().unwrap_or(start);
-            assert_eq!(end, Given::End);
+            assert_eq!(end, Fetched::End);
             assert!(given == [&history.wrote[start..last.max(start)], &added[..]].concat(), "up to {}", found.last);
         }
         Err(error) => {

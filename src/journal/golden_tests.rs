@@ -77,9 +77,9 @@ fn files(text: &str) -> Faulty {
 fn judge(golden: &str, made: &Faulty) {
     let old = files(golden);
     let (wrote, end) = all(made);
-    assert_eq!(end.unwrap(), Given::End);
+    assert_eq!(end.unwrap(), Fetched::End);
     let (read, end) = all(&old);
-    assert_eq!((read, end.unwrap()), (wrote, Given::End));
+    assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
     assert_eq!(verify(&old, Reader::settled(&old)).damage, Vec::<String>::new());
     assert_eq!(Cursor::all(&old).unwrap(), Cursor::all(made).unwrap());
     // A writer can continue the old journal.

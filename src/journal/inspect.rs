@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::crypt::Keys;
 use super::files::Disk;
 use super::format::segment_name;
-use super::reader::{Given, Reader};
+use super::reader::{Fetched, Reader};
 use super::segment::{Found, Segment, head_of, segment_size, segments};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, Micros};
@@ -70,9 +70,7 @@ pub fn list(disk: &Arc<dyn Disk>) -> Result<Vec<SegmentInfo>> {
 fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
     let (name, bytes) = (segment_name(first), segment_size(disk, first)?);
     let mut info = SegmentInfo { name, first, last: first - 1, bytes, ..SegmentInfo::default() };
-    if let Err(error) = skim(disk, &mut info) {
-        info.damage = Some(error.to_string());
-    }
+    info.damage = skim(disk, &mut info).err().map(|error| error.to_string());
     Ok(info)
 }
 
@@ -109,14 +107,14 @@ pub(super) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, re
         let mut reader = Reader::at_segment(Arc::clone(disk), keys.clone(), at);
         let mut end = read(&mut reader, &mut found, through);
         // If the mark file has changed, a writer is at work, and later frames may be half written.
-        let still = || Reader::settled(&**disk) == through;
-        if read_beyond && matches!(end, Ok(Given::End)) && still() {
+        let is_idle = || Reader::settled(&**disk) == through;
+        if read_beyond && matches!(end, Ok(Fetched::End)) && is_idle() {
             let more = read(&mut reader, &mut found, u64::MAX);
-            end = if more.is_err() && !still() { Ok(Given::End) } else { more };
+            end = if more.is_err() && !is_idle() { Ok(Fetched::End) } else { more };
         }
         found.frames += (reader.sequence() + 1).saturating_sub(at);
         match end {
-            Ok(Given::Torn(_)) => found.torn = true,
+            Ok(Fetched::Torn(_)) => found.torn = true,
             Ok(_) => {}
             Err(error) if matches!(error.fault(), Fault::Corrupt | Fault::PositionLost) => {
                 let all = segments(&**disk)?;
@@ -126,8 +124,8 @@ pub(super) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, re
                     found.damage.push(error.to_string());
                 }
                 // Continue with the next segment that exists.
-                let place = reader.stopped_at().0;
-                if let Some(next) = all.into_iter().find(|first| *first > place || (removed && *first == place)) {
+                let stopped = reader.stopped_at().0;
+                if let Some(next) = all.into_iter().find(|first| *first > stopped || (removed && *first == stopped)) {
                     at = next;
                     continue;
                 }
@@ -138,14 +136,14 @@ pub(super) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, re
     }
 }
 
-fn read(reader: &mut Reader, found: &mut Verified, through: u64) -> Result<Given> {
+fn read(reader: &mut Reader, found: &mut Verified, through: u64) -> Result<Fetched> {
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            Given::Run => found.changes += batch.len() as u64,
-            Given::Page(_) => found.items += batch.len() as u64,
-            Given::Note(_) => {}
-            end @ (Given::End | Given::Torn(_)) => return Ok(end),
+            Fetched::Run => found.changes += batch.len() as u64,
+            Fetched::Page(_) => found.items += batch.len() as u64,
+            Fetched::Note(_) => {}
+            end @ (Fetched::End | Fetched::Torn(_)) => return Ok(end),
         }
     }
 }

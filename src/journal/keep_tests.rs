@@ -149,7 +149,7 @@ fn active_reader_gets_an_error_when_it_is_outrun() {
     let writer = hourly(&faulty, 5);
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut next = || reader.next(&mut crate::model::Batch::unpooled(), usize::MAX, u64::MAX);
-    assert_eq!(next().unwrap(), Given::Run);
+    assert_eq!(next().unwrap(), Fetched::Run);
     writer.retain(&Retention { bytes: 0, ..ALL }, 0).unwrap();
     let error = next().unwrap_err();
     assert!(error.fault() == Fault::PositionLost && error.to_string().contains("retention"), "{error}");

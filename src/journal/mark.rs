@@ -78,7 +78,7 @@ impl MarkFile {
         }
     }
 
-    /// Makes the mark file durable. So after a clean stop, the mark is exact even if a power loss follows.
+    /// Makes the mark file durable. After a clean stop, the file then names the last frame even if the power fails.
     pub(super) fn sync(&mut self, disk: &dyn Disk) {
         if let Some(file) = &mut self.0
             && file.sync().is_ok()

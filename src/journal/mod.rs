@@ -4,14 +4,14 @@
 //! its number in the journal, counted from 1. A frame holds records: *runs* of changes, *pages* of snapshots, and
 //! *notes* about events such as gaps.
 //!
-//! A [`Writer`] appends batches, with one fsync for everything that waits. A [`Reader`] returns them, beginning at a
+//! A [`Writer`] appends batches, with one fsync for all buffered data. A [`Reader`] returns them, beginning at a
 //! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
 //! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
 //! old segments. It keeps those that a registered reader (see [`Cursor`]) still needs, unless the journal is too large
 //! and [`Retention::outrun`] allows their removal.
 //!
-//! A snapshot holds all rows of the source. Its pages lie between the changes that happened while driftless read the
-//! rows. A snapshot and the changes after it restore every later state, up to the next gap.
+//! A snapshot holds all rows of the source. In the journal, its pages alternate with the changes that happened while
+//! driftless read the rows. A snapshot and the changes after it restore every later state, up to the next gap.
 //!
 //! The writer and the reader have no clock and start no thread: callers pass the time.
 //!
@@ -63,7 +63,7 @@ pub use cursors::Cursor;
 pub use files::{Disk, DiskFile, Folder};
 pub use format::Salt;
 pub use inspect::{SegmentInfo, Verified, list, verify_beside};
-pub use reader::{Cut, Given, Reader};
+pub use reader::{Fetched, Reader, TornTail};
 pub use records::Note;
 pub use recover::Recovered;
 pub use retain::{Eviction, Held, Holder, Retained, Retention, clear};

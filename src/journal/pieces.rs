@@ -32,7 +32,7 @@ impl Piece {
         let base = batch.base();
         if base > reached {
             return Err(Error::position_lost(format!(
-                "write to the journal: the changes of {} between {reached} and {base} are missing",
+                "cannot write to the journal: the changes of {} between {reached} and {base} are missing",
                 batch.partition
             )));
         }
@@ -57,14 +57,13 @@ impl Piece {
             // `reached` comes from an earlier stream of the source, and this stream does not have that position. So the
             // journal may or may not have this transaction already.
             return Err(Error::bug(format!(
-                "write to the journal: it ends at {} {reached}, but the source now sends a transaction that begins \
-                 before that position and ends after it",
+                "cannot write to the journal: it ends at {} {reached}, but the source now sends a transaction that \
+                 begins before that position and ends after it",
                 batch.partition
             )));
         };
         let piece = Self { rows: from..batch.len(), marks: passed..marks.len(), base: reached.clone() };
-        let nothing = piece.rows.is_empty() && piece.marks.is_empty();
-        Ok((!nothing).then_some(piece))
+        Ok((!piece.is_empty()).then_some(piece))
     }
 
     /// Cuts off the first changes and returns them: as many as fit into a run of about `bytes`, but at least one if any
@@ -102,7 +101,7 @@ impl Piece {
     }
 }
 
-/// Returns how many indexes of `range` come before the first one for which `passed` returns false.
+/// Counts the leading indexes of `range` for which `passed` returns true, by binary search.
 fn partition_point(range: Range<usize>, passed: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (range.start, range.end);
     while low < high {

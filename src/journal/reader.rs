@@ -17,28 +17,39 @@ use super::mark::Mark;
 use super::records::{self, JournalState, Note, Record, Run, Tables};
 use super::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Batch, Checkpoint, Micros, PartitionId, Position, Table};
+use crate::model::{Batch, Checkpoint, PartitionId, Position, Table};
 
 /// LIMIT: after a large frame, the buffer is shrunk again to this many bytes.
 const KEEP: usize = 1 << 20;
 
-/// The incomplete end of a journal, which a crash has left.
+/// The end of a journal where a crash interrupted a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct TornTail {
     /// The name of the segment's file.
     pub segment: String,
     /// The offset at which the segment's last sound frame ends.
     pub at: u64,
-    /// How many bytes follow that frame.
+    /// The size of the incomplete write: how many bytes follow the last sound frame.
     pub bytes: u64,
+}
+
+impl TornTail {
+    /// Turns the torn tail into a Corrupt error. Use it if frames after this point were already durable.
+    pub(super) fn into_error(self) -> Error {
+        let Self { segment, at, .. } = self;
+        Error::corrupt(format!(
+            "cannot read the journal: segment {segment} is truncated at byte {at}, before frames that were already \
+             durable"
+        ))
+    }
 }
 
 /// What [`Reader::next`] has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Given {
-    /// The batch now holds changes: a batch as it was written, or a piece of one.
+pub enum Fetched {
+    /// The reader has filled the caller's batch with changes: all or a part of a batch that was appended.
     Run,
-    /// The batch now holds items of the snapshot with this number.
+    /// The reader has filled the caller's batch with rows of the snapshot with this number.
     Page(u64),
     /// An event that readers must know about, such as a gap.
     Note(Note),
@@ -46,7 +57,7 @@ pub enum Given {
     End,
     /// There is nothing more to read, and the last write is incomplete. Frames up to [`super::Writer::durable`] are
     /// never incomplete.
-    Torn(Cut),
+    Torn(TornTail),
 }
 
 /// The saved state of a reader between two frames. A new reader can continue from it.
@@ -84,8 +95,8 @@ pub struct Reader {
     /// The sequence of the next frame.
     next: u64,
     pub(super) state: JournalState,
-    /// The consumer's checkpoint when reading began, if it is known; `None` after a gap. The first run of each
-    /// partition must continue from there.
+    /// The checkpoint from which the consumer resumed. The first run of each partition must continue from there. `None`
+    /// if the checkpoint is unknown, or after a gap.
     pub(super) from: Option<Checkpoint>,
     /// The error for the damage that was found. Every later call returns it again.
     sticky_error: Option<String>,
@@ -155,19 +166,14 @@ impl Reader {
         self.tables.all()
     }
 
-    /// Returns the latest commit time in the frames read so far, and in those before them.
-    pub(super) fn latest(&self) -> Micros {
-        self.state.latest
-    }
-
     /// Returns the sequence of the last frame that was read. Before the first read, this is one less than the sequence
     /// of the starting frame.
     pub fn sequence(&self) -> u64 {
         self.next - 1
     }
 
-    /// Returns the first frame that a consumer still needs, if it has everything that was returned so far. A
-    /// [`super::Cursor`] saves this sequence, so that reading can continue after a restart.
+    /// Returns the sequence of the first frame that this reader has not returned completely. A [`super::Cursor`] saves
+    /// this sequence, so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
         if self.is_idle() { self.next } else { self.next - 1 }
     }
@@ -176,60 +182,61 @@ impl Reader {
         self.run.is_none() && self.used == self.records.len()
     }
 
-    /// Returns the last frame that the last fsync made durable, from the mark file. A reader in another process may
-    /// read up to there. Without a mark file, returns `u64::MAX`: the reader may read everything, but the last write
-    /// may be incomplete.
+    /// Returns the sequence of the last durable frame, which the writer records in the mark file. A reader in another
+    /// process may read up to that frame. Without a mark file, returns `u64::MAX`: the reader may read everything, but
+    /// the last write may be incomplete.
     pub fn settled(disk: &dyn Disk) -> u64 {
         // Read the file twice if necessary: the writer may be overwriting it.
         Mark::read(disk).or_else(|| Mark::read(disk)).map_or(u64::MAX, |mark| mark.sequence)
     }
 
     /// Reads the next run or page into the empty `batch`, or returns a note or the end. If a run or page is larger than
-    /// `fill` bytes, it comes in pieces of about that size. Reads no frame after `through`. In the writer's process,
-    /// pass [`super::Writer::durable`]; in another one, [`Reader::settled`].
+    /// `fill` bytes, it comes in pieces of about that size. Reads no frame after `through`. For `through`, pass
+    /// [`super::Writer::durable`] in the writer's process, and [`Reader::settled`] in any other process.
     ///
     /// # Errors
     /// Corrupt, with segment, offset and sequence, when data is damaged or missing. The batch is then useless, and each
-    /// later call fails again. PositionLost, when retention removed the next frame, or, after
-    /// [`Reader::at_checkpoint`], when a partition does not continue from the consumer's checkpoint.
-    pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Given> {
+    /// later call fails again. PositionLost, when retention removed the next frame. A reader from
+    /// [`Reader::at_checkpoint`] also returns PositionLost when a partition does not continue from the consumer's
+    /// checkpoint.
+    pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
         if let Some(sticky_error) = &self.sticky_error {
             return Err(Error::corrupt(sticky_error.clone()));
         }
-        let given = self.step(batch, fill, through);
-        if let Err(error) = &given
+        let fetched = self.step(batch, fill, through);
+        if let Err(error) = &fetched
             && error.fault() == Fault::Corrupt
             && !self.is_idle()
         {
             self.sticky_error = Some(error.to_string());
         }
-        given
+        fetched
     }
 
-    fn step(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Given> {
+    fn step(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
         // The initial seek may have read one frame further than `through`.
         if !self.is_idle() && self.sequence() > through {
-            return Ok(Given::End);
+            return Ok(Fetched::End);
         }
         loop {
             if let Some(mut run) = self.run.take() {
                 let done = run.fill(&self.records, &mut self.used, &self.tables, batch, fill);
-                let (done, snapshot) = (self.with_location(done)?, run.snapshot);
+                let (done, snapshot) = (done.map_err(|error| self.with_location(error))?, run.snapshot);
                 if snapshot.is_none() {
                     self.state.reached.advance(&run.partition, &run.base);
                 }
                 self.run = (!done).then_some(run);
-                return Ok(snapshot.map_or(Given::Run, Given::Page));
+                return Ok(snapshot.map_or(Fetched::Run, Fetched::Page));
             }
             if self.used < self.records.len() {
                 self.record = self.used;
                 if let Some(note) = self.take()? {
-                    return Ok(Given::Note(note));
+                    return Ok(Fetched::Note(note));
                 }
                 continue;
             }
             if self.next > through {
-                return Ok(Given::End);
+                return Ok(Fetched::End);
             }
             if let Some(end) = self.advance()? {
                 return Ok(end);
@@ -254,10 +261,9 @@ impl Reader {
         if self.advance()?.is_some() {
             return Ok(None);
         }
-        let decoded = records::decode(&self.records, &mut self.used, &mut self.tables);
-        match self.with_location(decoded)? {
+        match self.decode()? {
             Record::State(state) => Ok(Some(state)),
-            _ => self.with_location(Err(Error::corrupt("a record of this type is not allowed here"))),
+            _ => Err(self.damage("a record of this type is not allowed here")),
         }
     }
 
@@ -278,26 +284,24 @@ impl Reader {
         own.map(|head| head.salt).or(before).unwrap_or_default()
     }
 
+    fn decode(&mut self) -> Result<Record> {
+        records::decode(&self.records, &mut self.used, &mut self.tables).map_err(|error| self.with_location(error))
+    }
+
     fn take(&mut self) -> Result<Option<Note>> {
-        let decoded = records::decode(&self.records, &mut self.used, &mut self.tables);
-        match (self.with_location(decoded)?, std::mem::take(&mut self.begins)) {
+        match (self.decode()?, std::mem::take(&mut self.begins)) {
             (Record::State(state), true) => {
-                let differs = self.link.is_some() && state.reached != self.state.reached;
-                if differs {
-                    return self.with_location(Err(Error::corrupt(
-                        "the segment does not begin at the positions where the previous one ended",
-                    )));
+                if self.link.is_some() && state.reached != self.state.reached {
+                    return Err(self.damage("the segment does not begin at the positions where the previous one ended"));
                 }
                 // `advance` has already counted the commit times of this frame. Keep the later time.
                 let latest = state.latest.max(self.state.latest);
                 self.state = JournalState { latest, ..state };
                 Ok(None)
             }
-            (Record::State(_), false) | (_, true) => {
-                self.with_location(Err(Error::corrupt("a record of this type is not allowed here")))
-            }
+            (Record::State(_), false) | (_, true) => Err(self.damage("a record of this type is not allowed here")),
             (Record::Run(run), false) => {
-                self.joins(&run)?;
+                self.check_continuity(&run)?;
                 let known = &self.state.reached;
                 let at = known.names(&run.partition).then(|| known.get(&run.partition).clone());
                 self.before = run.snapshot.is_none().then(|| (run.partition.clone(), at));
@@ -319,7 +323,7 @@ impl Reader {
     }
 
     /// Fails if changes are missing between `run` and the earlier changes of its partition.
-    fn joins(&mut self, run: &Run) -> Result<()> {
+    fn check_continuity(&mut self, run: &Run) -> Result<()> {
         if run.snapshot.is_some() {
             return Ok(());
         }
@@ -330,14 +334,14 @@ impl Reader {
                 return Ok(());
             }
             let text = format!("changes of {partition} between {at} and {base} are missing, and no gap is recorded");
-            return self.with_location(Err(Error::corrupt(text)));
+            return Err(self.damage(&text));
         }
         match &self.from {
             Some(from) if base > from.get(partition) => {
                 let at = from.get(partition);
                 self.used = self.record;
                 Err(Error::position_lost(format!(
-                    "read the journal from {partition} {at}: it holds only the changes after {base}"
+                    "cannot read the journal from {partition} {at}: the journal holds only the changes after {base}"
                 )))
             }
             _ => Ok(()),
@@ -345,15 +349,18 @@ impl Reader {
     }
 
     /// Adds the segment, offset and sequence of the current frame to an error.
-    fn with_location<T>(&self, result: Result<T>) -> Result<T> {
+    fn with_location(&self, error: Error) -> Error {
         let name = self.segment.as_ref().map_or("", Segment::name);
-        let (at, sequence) = (self.frame, self.next - 1);
-        result.map_err(|error| error.during(format!("read journal segment {name} at byte {at}, frame {sequence}")))
+        error.during(format!("read journal segment {name} at byte {}, frame {}", self.frame, self.sequence()))
+    }
+
+    fn damage(&self, what: &str) -> Error {
+        self.with_location(Error::corrupt(what))
     }
 
     /// Reads the next frame into `records`, and returns `None`. If there is no further frame, returns how the journal
     /// ends.
-    fn advance(&mut self) -> Result<Option<Given>> {
+    fn advance(&mut self) -> Result<Option<Fetched>> {
         self.records.clear();
         self.records.shrink_to(KEEP);
         self.used = 0;
@@ -373,9 +380,9 @@ impl Reader {
                 }
                 Ok(Found::Torn(bytes)) => {
                     self.records.clear();
-                    return Ok(Some(Given::Torn(Cut { segment: segment.name().to_owned(), at, bytes })));
+                    return Ok(Some(Fetched::Torn(TornTail { segment: segment.name().to_owned(), at, bytes })));
                 }
-                Ok(Found::End) => return Ok(Some(Given::End)),
+                Ok(Found::End) => return Ok(Some(Fetched::End)),
                 Ok(Found::Next) => {
                     self.link = Some((segment.head().salt, segment.head().lineage.clone()));
                     self.segment = None;
@@ -390,7 +397,7 @@ impl Reader {
 
     /// Opens the segment that begins with the next frame, and returns `None`. If there is no such segment, returns how
     /// the journal ends.
-    fn enter(&mut self) -> Result<Option<Given>> {
+    fn enter(&mut self) -> Result<Option<Fetched>> {
         // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
         // names.
         let settled = Mark::read(&*self.disk).map_or(0, |mark| mark.sequence);
@@ -400,7 +407,7 @@ impl Reader {
                 Some(first) if *first == all[0] && self.link.is_some() => Err(outrun(next)),
                 Some(first) => Err(missing(next, first - 1)),
                 None if settled >= next => Err(missing(next, settled)),
-                None => Ok(Some(Given::End)),
+                None => Ok(Some(Fetched::End)),
             };
         }
         self.tables = Tables::default();
@@ -412,7 +419,7 @@ impl Reader {
                 return Err(damaged(&name, 0, "its header is incomplete"));
             }
             let bytes = segment_size(&*self.disk, next)?;
-            return Ok(Some(Given::Torn(Cut { segment: name, at: 0, bytes })));
+            return Ok(Some(Fetched::Torn(TornTail { segment: name, at: 0, bytes })));
         };
         if let Some((salt, lineage)) = &self.link
             && (segment.head().previous != *salt || segment.head().lineage != *lineage)

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::codec::{
-    Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, broken, kind, put, put_checkpoint, take,
+    Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, kind, put, put_checkpoint, take,
     take_checkpoint,
 };
 use super::pieces::Piece;
@@ -31,7 +31,7 @@ pub enum Note {
         /// position or never appears again.
         lost: Checkpoint,
     },
-    /// The journal forgets these partitions, which have ended.
+    /// These partitions have ended, and the journal stops tracking their positions.
     Forgot(Checkpoint),
     /// A snapshot begins. Its pages follow, and between them the changes that happen at the same time.
     Began {
@@ -39,7 +39,7 @@ pub enum Note {
         snapshot: u64,
         /// When the snapshot began, by the writer's clock.
         at: Micros,
-        /// The source's newest position (its head) at that time. The pages may or may not show changes after it.
+        /// The source's newest position when the snapshot began. The pages may or may not include later changes.
         head: Checkpoint,
     },
     /// A snapshot ends.
@@ -50,8 +50,8 @@ pub enum Note {
         at: Micros,
         /// Whether all pages of the snapshot were written. If not, the snapshot was given up.
         whole: bool,
-        /// The head of the source at which the snapshot is consistent: the pages, plus the changes from the snapshot's
-        /// beginning up to this head, are the state at this head. Empty if the snapshot was given up.
+        /// The source position at which the snapshot is consistent. Apply the changes up to this position to the pages
+        /// to get the source's state there. Empty if the snapshot was given up.
         head: Checkpoint,
     },
     /// driftless allowed the source to discard its history up to these positions.
@@ -124,7 +124,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    fn meet(&mut self, at: Micros) {
+    fn include(&mut self, at: Micros) {
         if at != 0 {
             self.earliest = if self.earliest == 0 { at } else { self.earliest.min(at) };
             self.latest = if self.latest == 0 { at } else { self.latest.max(at) };
@@ -141,7 +141,7 @@ impl Tables {
         &self.0
     }
 
-    /// Returns the number of `table`, and whether the table is new. Adds a new table.
+    /// Returns the number of `table` in this segment, and whether this call had to add the table.
     fn number(&mut self, table: &Arc<Table>) -> (u32, bool) {
         let known = self.0.iter().rposition(|known| Arc::ptr_eq(known, table));
         match known.or_else(|| self.0.iter().rposition(|known| known == table)) {
@@ -162,7 +162,7 @@ impl Tables {
                 self.0.push(Arc::new(Table { name: definition.name.to_owned(), shape: definition.shape.to_owned() }));
                 Ok(())
             }
-            _ => Err(broken("a table is defined twice or in the wrong order")),
+            _ => Err(Error::corrupt("a table is defined twice or in the wrong order")),
         }
     }
 }
@@ -171,7 +171,7 @@ impl Tables {
 /// segment does not have yet, and extends `span` by the commit times.
 ///
 /// # Errors
-/// Bug, when a scan by cursor holds a change instead of a row.
+/// Bug, when `batch` comes from a scan whose positions are cursors, but holds a change instead of a plain row.
 pub(super) fn encode_run(
     out: &mut Vec<u8>,
     tables: &mut Tables,
@@ -219,8 +219,8 @@ pub(super) fn encode_run(
             let found = numbers.iter().position(|(table, _)| Arc::ptr_eq(table, row.table));
             last = found.expect("a batch must list the tables of all its rows");
         }
-        span.meet(row.at);
-        let mut line = StoredRow {
+        span.include(row.at);
+        let mut stored = StoredRow {
             op: op_number(row.op),
             fresh: row.fresh,
             table: numbers[last].1,
@@ -230,15 +230,15 @@ pub(super) fn encode_run(
             extra: row.from,
         };
         if batch.steps != Steps::Cursor {
-            put(out, line);
+            put(out, stored);
             continue;
         }
         if row.op != Op::Put || row.fresh || row.from.is_some() || row.at != 0 {
-            return Err(Error::bug("write to the journal: a scan by cursor returned a change instead of a row"));
+            return Err(Error::bug("cannot write to the journal: a scan by cursor returned a change instead of a row"));
         }
         let cursor = batch.position(index);
-        line.extra = cursor.boundary();
-        put(out, line);
+        stored.extra = cursor.boundary();
+        put(out, stored);
     }
     Ok(())
 }
@@ -342,7 +342,7 @@ pub(super) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
             Record::Note(Note::Ended { snapshot, at, whole, head: take_checkpoint(rest)? })
         }
         kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
-        _ => return Err(broken("a record has an unknown type")),
+        _ => return Err(Error::corrupt("a record has an unknown type")),
     };
     *used = records.len() - bytes.len();
     Ok(record)
@@ -363,7 +363,7 @@ pub(super) struct Run {
     marks_left: u32,
     /// How many rows were read.
     row: u32,
-    /// How many rows there are.
+    /// How many rows the run or page holds.
     rows: u32,
 }
 
@@ -374,11 +374,11 @@ impl Run {
             0 => Steps::Ordinal,
             1 => Steps::Key,
             2 => Steps::Cursor,
-            _ => return Err(broken("a run has an unknown type of positions")),
+            _ => return Err(Error::corrupt("a run has an unknown type of positions")),
         };
         let base = head.base.position()?;
         if base == Position::End {
-            return Err(broken("a run begins at the end of its partition"));
+            return Err(Error::corrupt("a run begins at the end of its partition"));
         }
         for _ in 0..head.tables {
             tables.define(&take(rest)?)?;
@@ -412,7 +412,7 @@ impl Run {
         loop {
             while let Some((_, upto, next)) = mark.take_if(|(changes, ..)| *changes == self.row) {
                 if upto < *batch.upto() {
-                    return Err(broken("the marks of a run are not in order"));
+                    return Err(Error::corrupt("the marks of a run are not in order"));
                 }
                 batch.mark(upto);
                 (self.marks, self.marks_left) = (next, self.marks_left - 1);
@@ -422,7 +422,7 @@ impl Run {
                 break;
             }
             if *batch.upto() == Position::End {
-                return Err(broken("a change comes after the end of its partition"));
+                return Err(Error::corrupt("a change comes after the end of its partition"));
             }
             fill_row(&take(&mut bytes)?, tables, batch)?;
             self.row += 1;
@@ -430,7 +430,7 @@ impl Run {
         *used = records.len() - bytes.len();
         self.base = reached(batch);
         match (self.row == self.rows, mark) {
-            (true, Some(_)) => Err(broken("a mark is outside its run")),
+            (true, Some(_)) => Err(Error::corrupt("a mark is outside its run")),
             (done, _) => Ok(done),
         }
     }
@@ -446,28 +446,27 @@ impl Run {
     }
 }
 
-fn fill_row(line: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
-    let op = match line.op {
+fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
+    let op = match stored.op {
         0 => Op::Put,
         1 => Op::Patch,
         2 => Op::Delete,
         3 => Op::Clear,
-        _ => return Err(broken("a change has an unknown operation")),
+        _ => return Err(Error::corrupt("a change has an unknown operation")),
     };
-    let table =
-        tables.0.get(line.table as usize).ok_or_else(|| broken("a change names a table that is not defined"))?;
-    let table = batch.table(table);
+    let table = tables.0.get(stored.table as usize);
+    let table = batch.table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
     if batch.steps != Steps::Cursor {
-        batch.push_moved(op, line.fresh, table, line.key, line.body, line.extra, line.at);
+        batch.push_moved(op, stored.fresh, table, stored.key, stored.body, stored.extra, stored.at);
         return Ok(());
     }
-    let cursor = line.extra.filter(|_| op == Op::Put && !line.fresh && line.at == 0);
-    let cursor = cursor.ok_or_else(|| broken("a scan by cursor holds a change instead of a row"))?;
-    batch.push_scanned(table, line.key, line.body, cursor);
+    let cursor = stored.extra.filter(|_| op == Op::Put && !stored.fresh && stored.at == 0);
+    let cursor = cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
+    batch.push_scanned(table, stored.key, stored.body, cursor);
     Ok(())
 }
 
-/// Returns how far `batch` reaches: its last mark, or the position of its last change if that comes after the mark.
+/// Returns the position at the end of `batch`: that of its last mark, or of its last change if no mark follows.
 pub(super) fn reached(batch: &Batch) -> Position {
     if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
 }

@@ -11,7 +11,7 @@ use super::codec::Snapshot;
 use super::files::{Disk, failed};
 use super::format::{Salt, segment_name};
 use super::mark::Mark;
-use super::reader::{Cut, Given, Reader};
+use super::reader::{Fetched, Reader, TornTail};
 use super::records::JournalState;
 use super::segment::{head_of, remove_segment, segments, unreadable};
 use super::writer::{OnDamage, Options};
@@ -25,12 +25,13 @@ pub struct Recovered {
     pub oldest: u64,
     /// The sequence of the last frame; 0 if there is none.
     pub last: u64,
-    /// The position that each partition has reached. If a power loss destroyed the mark file, compare these positions
-    /// with those released at the source. Nothing else shows whether frames are missing at the end.
+    /// The position that each partition has reached. Normally the mark file shows whether frames are missing at the
+    /// journal's end. If a power loss destroyed that file, the only way to tell is to compare these positions with
+    /// those released at the source.
     pub reached: Checkpoint,
-    /// The incomplete end that a crash had left. It has been removed, and was never durable.
-    pub cut: Option<Cut>,
-    /// Damage that was cut off, in one sentence. The frames in it were durable, and are gone now.
+    /// The interrupted write that recovery has removed from the end. That data was never durable.
+    pub cut: Option<TornTail>,
+    /// Describes the damage that recovery has cut off, in one sentence. The removed frames had been durable.
     pub damage: Option<String>,
     /// The complete snapshots that the journal holds, oldest first.
     pub snapshots: Vec<Snapshot>,
@@ -48,14 +49,12 @@ const PIECE: usize = 1 << 20;
 pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
     remove_unnamed(&**disk)?;
     let mut found = Recovered::default();
-    let mut damaged = None;
-    let mut last_place = None;
+    let mut last_cut = None;
     loop {
-        refuse_other(&**disk, &options.lineage)?;
-        settle(&**disk)?;
-        match newest(disk, options, &mut found) {
+        refuse_other_lineage(&**disk, &options.lineage)?;
+        sync_end(&**disk)?;
+        match read_newest(disk, options, &mut found) {
             Ok((state, salt)) => {
-                found.damage = damaged;
                 let oldest = segments(&**disk)?.first().copied();
                 found.oldest = oldest.filter(|first| *first <= found.last).unwrap_or(found.last + 1);
                 let whole = state.whole().filter(|snapshot| snapshot.began >= found.oldest);
@@ -63,29 +62,29 @@ pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recove
                 return Ok((found, state, salt));
             }
             // Cut only once at the same offset: if damage is still there, another cut will not remove it.
-            Err((error, place))
+            Err((error, end))
                 if error.fault() == Fault::Corrupt
                     && options.on_damage == OnDamage::Cut
-                    && last_place.replace(place) != Some(place) =>
+                    && last_cut.replace(end) != Some(end) =>
             {
-                damaged.get_or_insert_with(|| error.to_string());
-                cut_damage(&**disk, place)?;
+                found.damage.get_or_insert_with(|| error.to_string());
+                cut_damage(&**disk, end)?;
             }
             Err((error, _)) => return Err(error),
         }
     }
 }
 
-/// The first sequence of a segment, the offset at which its last sound frame ends, and that frame's sequence.
-type Place = (u64, u64, u64);
+/// Where the undamaged part of a journal ends: the segment's first sequence, the offset in it, and the last frame.
+type SoundEnd = (u64, u64, u64);
 
 /// Reads the newest segment that holds frames, and cuts off a write that a crash left incomplete. Returns the state of
 /// the journal and the segment's salt.
-fn newest(
+fn read_newest(
     disk: &Arc<dyn Disk>,
     options: &Options,
     found: &mut Recovered,
-) -> Result<(JournalState, Salt), (Error, Place)> {
+) -> Result<(JournalState, Salt), (Error, SoundEnd)> {
     let nowhere = |error| (error, (1, 0, 0));
     let all = segments(&**disk).map_err(nowhere)?;
     // The newest segment may be empty. Then the previous one tells how far the journal reaches.
@@ -93,7 +92,7 @@ fn newest(
     for first in candidates.chain(all.is_empty().then_some(1)) {
         let mut reader = Reader::at_segment(Arc::clone(disk), options.keys.clone(), first);
         let end = reader.skip_until(u64::MAX, |_, _| false).map_err(|error| (error, reader.stopped_at()))?;
-        if let (Some(Given::Torn(cut)), None) = (end, &found.cut) {
+        if let (Some(Fetched::Torn(cut)), None) = (end, &found.cut) {
             cut_torn(&**disk, &cut).map_err(nowhere)?;
             found.cut = Some(cut);
         }
@@ -108,7 +107,7 @@ fn newest(
     Ok((JournalState::default(), Salt::default()))
 }
 
-fn refuse_other(disk: &dyn Disk, lineage: &str) -> Result<()> {
+fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
     for first in segments(disk)?.into_iter().rev() {
         // Skip a head that cannot be read: reading the segment reports it.
         let Ok(Some(head)) = head_of(disk, first) else { continue };
@@ -117,8 +116,8 @@ fn refuse_other(disk: &dyn Disk, lineage: &str) -> Result<()> {
         }
         let other = head.lineage;
         return Err(Error::config(format!(
-            "open the journal: the folder holds the journal of {other}, not of {lineage}; set another `name` or \
-             `state_dir`"
+            "cannot open the journal: the folder holds the journal of {other}, not of {lineage}; set another `name` \
+             or `state_dir`"
         )));
     }
     Ok(())
@@ -126,17 +125,17 @@ fn refuse_other(disk: &dyn Disk, lineage: &str) -> Result<()> {
 
 /// Makes the end of the newest segment durable before any reader sees it, because it may have been written after the
 /// last known fsync. Older segments are durable: a segment gets its name only when everything before it is durable.
-fn settle(disk: &dyn Disk) -> Result<()> {
+fn sync_end(disk: &dyn Disk) -> Result<()> {
     let Some(newest) = segments(disk)?.pop() else { return Ok(()) };
     let name = segment_name(newest);
     let known = Mark::read(disk).filter(|mark| mark.segment == newest).map_or(0, |mark| mark.end);
-    let attempt = || format!("rewrite the end of journal segment {name}, which may not have reached the disk");
-    write_anew(disk, &name, known).map_err(|error| failed(attempt(), error))
+    let attempt = format!("rewrite the end of journal segment {name}, which may not have reached the disk");
+    rewrite_from(disk, &name, known).map_err(|error| failed(attempt, error))
 }
 
 /// Rewrites everything after the offset `at` in the file `name`, and syncs the file. A new fsync alone is not enough:
 /// after a failed fsync, the kernel may treat pages as clean that never reached the disk.
-fn write_anew(disk: &dyn Disk, name: &str, mut at: u64) -> std::io::Result<()> {
+fn rewrite_from(disk: &dyn Disk, name: &str, mut at: u64) -> std::io::Result<()> {
     let mut file = disk.open(name)?;
     if at >= file.length()? {
         return Ok(());
@@ -163,7 +162,7 @@ fn remove_unnamed(disk: &dyn Disk) -> Result<()> {
     Ok(())
 }
 
-fn cut_torn(disk: &dyn Disk, cut: &Cut) -> Result<()> {
+fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
     // A segment without a complete head stays: the next segment has the same name and replaces it.
     if cut.at > 0 {
         let done = disk.open(&cut.segment).and_then(|mut file| file.cut(cut.at).and_then(|()| file.sync()));
@@ -172,15 +171,14 @@ fn cut_torn(disk: &dyn Disk, cut: &Cut) -> Result<()> {
     Ok(())
 }
 
-/// Cuts off everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Begins at the
-/// end of the journal, so that a crash on the way leaves no missing frames between segments.
-fn cut_damage(disk: &dyn Disk, (segment, at, last): Place) -> Result<()> {
+/// Cuts off everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Removes the
+/// newest segment first, so that the remaining segments stay contiguous even after a crash.
+fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
     for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment) {
         remove_segment(disk, first)?;
     }
-    let keeps = last >= segment;
-    if keeps {
-        cut_torn(disk, &Cut { segment: segment_name(segment), at, bytes: 0 })?;
+    if last >= segment {
+        cut_torn(disk, &TornTail { segment: segment_name(segment), at, bytes: 0 })?;
     } else if segments(disk)?.contains(&segment) {
         remove_segment(disk, segment)?;
     }

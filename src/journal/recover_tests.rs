@@ -24,7 +24,7 @@ fn writing_continues_after_an_empty_segment() {
         Mark::remove(&killed).unwrap();
         assert_eq!(simple(&killed, 1, options()), written, "cut to {length} bytes");
         let (read, end) = all(&killed);
-        assert_eq!((read, end.unwrap()), ([&before[..], &written].concat(), Given::End), "cut to {length} bytes");
+        assert_eq!((read, end.unwrap()), ([&before[..], &written].concat(), Fetched::End), "cut to {length} bytes");
         assert_eq!(verify(&killed, u64::MAX).damage, Vec::<String>::new());
     }
 }
@@ -84,11 +84,11 @@ fn new_reader_returns_only_durable_data() {
     let by_position = Reader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
     for mut reader in [by_checkpoint, by_position] {
         let mut batch = Batch::unpooled();
-        assert_eq!(reader.next(&mut batch, usize::MAX, writer.durable()).unwrap(), Given::End);
+        assert_eq!(reader.next(&mut batch, usize::MAX, writer.durable()).unwrap(), Fetched::End);
         assert_eq!(reader.needs(), 2);
         assert_eq!(
             reader.next(&mut batch, usize::MAX, 2).unwrap(),
-            Given::Run,
+            Fetched::Run,
             "the reader returns the frame once it is durable"
         );
         assert_eq!(seen(&batch), seen(&one(1)));

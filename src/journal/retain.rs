@@ -10,7 +10,6 @@
 use super::codec::Snapshot;
 use super::cursors::Cursor;
 use super::files::Disk;
-use super::format::segment_name;
 use super::reader::Reader;
 use super::segment::{head_of, remove_segment, segment_size, segments, unreadable};
 use super::writer::Writer;
@@ -24,18 +23,19 @@ pub struct Retention {
     pub bytes: u64,
     /// The age at which segments are removed, in microseconds.
     pub age: Micros,
-    /// Which snapshots and readers may lose segments that they need when the journal is larger than `bytes`.
+    /// If the journal is larger than `bytes`: whether retention may remove segments that snapshots or readers still
+    /// need.
     pub outrun: Eviction,
 }
 
 /// Which needed data retention may remove to stay within the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
-    /// Nothing: the journal becomes larger than the limit.
+    /// Remove no needed data. The journal may grow beyond its size limit.
     Nothing,
-    /// Snapshots: some past states cannot be restored any more. No reader loses anything.
+    /// Remove snapshots, so that some past states can no longer be restored. Keep what readers need.
     Snapshots,
-    /// Snapshots, and readers that are behind.
+    /// Remove snapshots, and also frames that a lagging reader has not read yet.
     All,
 }
 
@@ -44,14 +44,14 @@ pub enum Eviction {
 pub enum Holder {
     /// The registered reader with this name.
     Reader(String),
-    /// The snapshot with this number. Without it, some states within [`Retention::age`] could not be restored.
+    /// The snapshot with this number, which is needed to restore some of the states within [`Retention::age`].
     Snapshot(u64),
 }
 
 /// A reader or snapshot that holds back retention, and the first frame that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// The reader or the snapshot.
+    /// The reader or snapshot that needs the old segments.
     pub by: Holder,
     /// The sequence of the first frame that the reader or snapshot needs.
     pub sequence: u64,
@@ -68,7 +68,7 @@ pub struct Retained {
     pub bytes: u64,
     /// The sequence of the oldest remaining frame.
     pub oldest: u64,
-    /// Every state since this time can be restored. This is the end of the oldest complete snapshot that is left.
+    /// The earliest time that can still be restored: the end of the oldest remaining complete snapshot.
     pub restorable: Option<Micros>,
     /// The readers and snapshots that still need segments beyond the limits. Callers should warn about them.
     pub held: Vec<Held>,
@@ -77,7 +77,7 @@ pub struct Retained {
 }
 
 impl Eviction {
-    fn takes(self, holders: &[Held]) -> bool {
+    fn allows(self, holders: &[Held]) -> bool {
         match self {
             Self::Nothing => false,
             Self::Snapshots => holders.iter().all(|held| matches!(held.by, Holder::Snapshot(_))),
@@ -87,7 +87,7 @@ impl Eviction {
 }
 
 /// A segment that may be removed.
-struct Closed {
+struct ClosedSegment {
     first: u64,
     bytes: u64,
     /// The first frame of the next segment.
@@ -120,13 +120,13 @@ impl Writer {
             snapshots.retain(|snapshot| snapshot.began >= segment.first);
             let needed = if too_much { newest(&snapshots) } else { as_of(&snapshots, horizon) };
             let holders = holders(&readers, needed, segment.next);
-            let outruns = too_much && retention.outrun.takes(&holders);
+            let outruns = too_much && retention.outrun.allows(&holders);
             if !holders.is_empty() && !outruns {
                 done.held = holders;
                 done.held.retain(|held| too_much || matches!(held.by, Holder::Reader(_)));
                 break;
             }
-            // The age limit would keep this snapshot, but the size limit removes it.
+            // Report a snapshot that the age limit would keep, but that the size limit removes.
             let lost = as_of(&snapshots, horizon).filter(|lost| {
                 too_much && lost.ended != 0 && lost.began < segment.next && needed.is_none_or(|n| n.id != lost.id)
             });
@@ -188,7 +188,7 @@ impl Writer {
 pub fn clear(disk: &dyn Disk) -> Result<()> {
     let failed = |error| unreadable("folder", error);
     for first in segments(disk)? {
-        disk.remove(&segment_name(first)).and_then(|()| disk.sync_names()).map_err(failed)?;
+        remove_segment(disk, first)?;
     }
     for name in disk.names().map_err(failed)?.iter().filter(|name| *name != "lock") {
         disk.remove(name).map_err(failed)?;
@@ -198,23 +198,22 @@ pub fn clear(disk: &dyn Disk) -> Result<()> {
 
 /// Returns the segments that retention may remove: all before the newest one with durable frames. Also returns the size
 /// of all segments in bytes.
-fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<Closed>, u64)> {
+fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<ClosedSegment>, u64)> {
     let all = segments(disk)?;
     let (mut found, mut sum) = (Vec::new(), 0);
     for (index, first) in all.iter().enumerate() {
         let bytes = segment_size(disk, *first)?;
         sum += bytes;
         if let Some(next) = all.get(index + 1).filter(|next| **next <= durable) {
-            // If the next segment's head is damaged, nothing says when this segment ended. Then keep it as if it were
-            // new.
+            // If the next segment's head is damaged, the age of this segment is unknown. Then treat the segment as new.
             let ended = head_of(disk, *next).ok().flatten().map_or(Micros::MAX, |head| head.made);
-            found.push(Closed { first: *first, bytes, next: *next, ended });
+            found.push(ClosedSegment { first: *first, bytes, next: *next, ended });
         }
     }
     Ok((found, sum))
 }
 
-/// Returns the newest complete snapshot, or else the unfinished one. Without it, nothing could be restored.
+/// Returns the snapshot that a journal above its size limit keeps: the newest complete one, or else the unfinished one.
 fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
     snapshots.iter().rev().find(|snapshot| snapshot.ended != 0).or(snapshots.last())
 }

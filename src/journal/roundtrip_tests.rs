@@ -117,10 +117,10 @@ fn tail_and_scan_batches_survive_a_round_trip() {
         loop {
             let mut batch = Batch::unpooled();
             match reader.next(&mut batch, fill, u64::MAX).unwrap() {
-                Given::Run | Given::Page(1) => got.push(batch),
-                Given::Note(_) => {}
+                Fetched::Run | Fetched::Page(1) => got.push(batch),
+                Fetched::Note(_) => {}
                 end => {
-                    assert_eq!(end, Given::End);
+                    assert_eq!(end, Fetched::End);
                     break;
                 }
             }
@@ -168,8 +168,8 @@ fn notes_are_read_where_they_were_written() {
     let mut notes = Vec::new();
     loop {
         match reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap() {
-            Given::Note(note) => notes.push(note),
-            Given::End => break,
+            Fetched::Note(note) => notes.push(note),
+            Fetched::End => break,
             _ => {}
         }
     }
@@ -234,7 +234,7 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     );
     let mut reader = Reader::at_sequence(disk(&faulty), keys(None), expected.began).unwrap();
     let first = reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
-    assert!(matches!(first, Given::Note(Note::Began { snapshot: 1, .. })), "{first:?}");
+    assert!(matches!(first, Fetched::Note(Note::Began { snapshot: 1, .. })), "{first:?}");
     // The next process does not finish a snapshot that this one began.
     let unfinished = writer.begin_snapshot(&ahead, 14).unwrap();
     writer.commit().unwrap();

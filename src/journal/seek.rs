@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::codec::Snapshot;
 use super::crypt::Keys;
 use super::files::Disk;
-use super::reader::{Given, Reader, ResumePoint};
+use super::reader::{Fetched, Reader, ResumePoint};
 use super::records::{self, JournalState, Note};
 use super::segment::{Found, Segment, segments};
 use crate::error::{Error, Result};
@@ -28,18 +28,14 @@ impl Reader {
     pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
         let all = segments(&*disk)?;
         let first = all.iter().rev().find(|first| **first <= sequence);
+        let lost = |why: String| Error::position_lost(why).during(format!("read the journal from frame {sequence}"));
         if let (None, Some(oldest)) = (first, all.first()) {
-            return Err(Error::position_lost(format!(
-                "read the journal from frame {sequence}: it begins at frame {oldest}"
-            )));
+            return Err(lost(format!("the journal begins at frame {oldest}")));
         }
         let mut reader = Self::at_segment(disk, keys, first.copied().unwrap_or(1));
         reader.skip_until(sequence.saturating_sub(1), |_, _| false)?;
         if reader.sequence() + 1 < sequence {
-            let last = reader.sequence();
-            return Err(Error::position_lost(format!(
-                "read the journal from frame {sequence}: it ends at frame {last}"
-            )));
+            return Err(lost(format!("the journal ends at frame {}", reader.sequence())));
         }
         Ok(reader)
     }
@@ -62,57 +58,56 @@ impl Reader {
     pub fn at_position(disk: Arc<dyn Disk>, keys: Keys, partition: &PartitionId, position: &Position) -> Result<Self> {
         let lost = || {
             Error::position_lost(format!(
-                "read the journal from {partition} {position}: it lacks the changes after that position"
+                "cannot read the journal from {partition} {position}: the changes after that position are missing"
             ))
         };
         let all = segments(&*disk)?;
-        // Later frames hold later positions of a partition. So the position is in the last segment that begins before
-        // it.
+        // Positions only grow. So search the last segment that begins at or before `position`.
         for first in all.iter().rev() {
-            let reaches_back = match state_at_segment(&disk, &keys, *first)? {
-                Some(state) => state.reached.names(partition) && state.reached.get(partition) <= position,
-                None => false,
-            };
+            let reaches_back = state_at_segment(&disk, &keys, *first)?
+                .is_some_and(|state| state.reached.names(partition) && state.reached.get(partition) <= position);
             if !reaches_back && *first != all[0] {
                 continue;
             }
             let mut reader = Self::at_segment(disk, keys, *first);
             let mut base = None;
-            reader.skip_until(u64::MAX, |given, run| {
-                let found = *given == Given::Run && run.partition == *partition && records::reached(run) > *position;
+            reader.skip_until(u64::MAX, |fetched, run| {
+                let found =
+                    *fetched == Fetched::Run && run.partition == *partition && records::reached(run) > *position;
                 if found {
                     base = Some(run.base().clone());
                 }
                 found
             })?;
-            let joins = match base {
+            let is_continuous = match base {
                 Some(base) => base <= *position,
                 // Nothing comes after the position, so it must be the end of the journal.
                 None => reader.reached().names(partition) && reader.reached().get(partition) == position,
             };
-            return if joins { Ok(reader) } else { Err(lost()) };
+            return if is_continuous { Ok(reader) } else { Err(lost()) };
         }
         Err(lost())
     }
 
-    /// Creates a reader that resumes after a consumer's checkpoint `from`, like [`crate::source::Source::tail`]. Skips
-    /// the leading runs that the consumer has completely. The consumer must drop any other duplicates, as a lane does.
-    /// If `from` does not name a partition, the journal must hold that partition from its start. The engine's own
-    /// partitions in `from`, whose names begin with `!`, do not count.
+    /// Creates a reader that resumes after a consumer's checkpoint `from`, like [`crate::source::Source::tail`]. The
+    /// reader starts at the first run (consecutive changes) with a change that the consumer may lack. So it may return
+    /// duplicates, which the consumer must drop, as a lane does. If `from` does not name a partition, the journal must
+    /// hold that partition from its start. The reader ignores the engine's own partitions in `from`, whose names begin
+    /// with `!`.
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
     /// way there is damaged.
     pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
         let from = from.tail();
-        let lost = |what: &str| Error::position_lost(format!("read the journal from {from}: it {what}"));
+        let lost = |what: &str| Error::position_lost(format!("cannot read the journal from {from}: {what}"));
         let end = end_of(&disk, &keys)?.reached;
         let beyond = |(partition, position): &(&PartitionId, &Position)| {
             let forgotten = **position == Position::End && !end.names(partition);
             !forgotten && end.get(partition) < *position
         };
         if let Some((partition, position)) = from.iter().find(beyond) {
-            return Err(lost(&format!("does not reach {partition} {position}")));
+            return Err(lost(&format!("the journal does not reach {partition} {position}")));
         }
         for first in segments(&*disk)?.into_iter().rev() {
             let Some(state) = state_at_segment(&disk, &keys, first)? else { continue };
@@ -123,11 +118,11 @@ impl Reader {
             reader.skip_consumed_runs(&from)?;
             return Ok(reader);
         }
-        Err(lost("begins later"))
+        Err(lost("the journal begins after that checkpoint"))
     }
 
-    /// Creates a reader like [`Reader::at_checkpoint`], but starts the search at `point`, where the same consumer
-    /// stopped reading earlier. Ignores `point` if it is after `from`.
+    /// Creates a reader that resumes after a consumer's checkpoint `from`. To shorten the search, starts at `point`,
+    /// where the same consumer stopped reading earlier. Ignores `point` if it is after `from`.
     ///
     /// # Errors
     /// As [`Reader::at_checkpoint`].
@@ -156,9 +151,9 @@ impl Reader {
     /// Skips the runs that a consumer with the checkpoint `from` already has.
     fn skip_consumed_runs(&mut self, from: &Checkpoint) -> Result<()> {
         self.from = Some(from.clone());
-        self.skip_until(u64::MAX, |given, run| match given {
-            Given::Run => !has(from, run),
-            Given::Note(note) => matches!(note, Note::Gap { .. }),
+        self.skip_until(u64::MAX, |fetched, run| match fetched {
+            Fetched::Run => !has_consumed(from, run),
+            Fetched::Note(note) => matches!(note, Note::Gap { .. }),
             _ => false,
         })?;
         Ok(())
@@ -175,7 +170,7 @@ impl Reader {
             let Some(state) = state_at_segment(&disk, &keys, *first)? else { continue };
             if state.latest >= time {
                 if *first == all[0] {
-                    let text = format!("find a time in the journal: the oldest frame, {first}, may be after that time");
+                    let text = format!("cannot find that time: the journal may begin later, at frame {first}");
                     return Err(Error::position_lost(text));
                 }
                 continue;
@@ -193,18 +188,19 @@ impl Reader {
         Self::at_beginning(disk, keys)
     }
 
-    /// Stops before the first record that `wanted` accepts, and returns `None`. If there is no such record, stops after
-    /// the frame `through` or at the end, and returns how reading ended.
+    /// Skips records until `wanted` accepts one, which the next read then returns. Returns `None` if it found such a
+    /// record. Otherwise stops after the frame `through` or at the journal's end, and returns [`Fetched::End`] or
+    /// [`Fetched::Torn`].
     pub(super) fn skip_until(
         &mut self,
         through: u64,
-        mut wanted: impl FnMut(&Given, &Batch) -> bool,
-    ) -> Result<Option<Given>> {
+        mut wanted: impl FnMut(&Fetched, &Batch) -> bool,
+    ) -> Result<Option<Fetched>> {
         loop {
             let mut batch = Batch::unpooled();
             match self.next(&mut batch, usize::MAX, through)? {
-                end @ (Given::End | Given::Torn(_)) => return Ok(Some(end)),
-                given if wanted(&given, &batch) => {
+                end @ (Fetched::End | Fetched::Torn(_)) => return Ok(Some(end)),
+                fetched if wanted(&fetched, &batch) => {
                     self.rewind();
                     return Ok(None);
                 }
@@ -214,18 +210,19 @@ impl Reader {
     }
 }
 
-/// Returns whether a segment begins too late for a consumer that has everything up to `from`. `reached` holds the
-/// position of each partition where the segment begins, and `end` where the journal ends. An ended partition does not
-/// count if neither `from` nor `end` names it: the journal forgets a partition only when no frame mentions it any more.
-pub(super) fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
+/// Returns whether a segment begins after the consumer's checkpoint `from` in any partition. `reached` holds the
+/// positions at the start of the segment, and `end` those at the end of the journal. Ignores an ended partition that
+/// both `from` and `end` have forgotten. That is safe, because the journal forgets a partition only when no frame
+/// mentions it any more.
+fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
     reached.iter().any(|(partition, position)| {
-        let is_over = *position == Position::End && !from.names(partition) && !end.names(partition);
-        position > from.get(partition) && !is_over
+        let is_forgotten = *position == Position::End && !from.names(partition) && !end.names(partition);
+        position > from.get(partition) && !is_forgotten
     })
 }
 
-/// Returns whether a consumer that has everything up to `from` certainly has the whole batch `run`.
-fn has(from: &Checkpoint, run: &Batch) -> bool {
+/// Returns whether the consumer's checkpoint `from` certainly covers all changes in `run`.
+fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
     let (at, end) = (from.get(&run.partition), records::reached(run));
     // Within an open transaction, only positions with the same boundary can be compared.
     from.names(&run.partition) && end <= *at && (!run.is_open() || end.boundary() == at.boundary())
@@ -258,8 +255,9 @@ pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
     Ok(state.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
 }
 
-/// Two equivalent positions: (partition, the journal's position, a consumer's later position). The journal lacks the
-/// consumer's position, but the source committed nothing between the two.
+/// Two equivalent positions of a partition: the source committed nothing between them. The journal holds the earlier
+/// one, and only a consumer has the later one. The fields are: partition, the journal's position, the consumer's
+/// position.
 pub type Alias = (PartitionId, Position, Position);
 
 /// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
@@ -282,9 +280,9 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
     while !open.is_empty() {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            Given::Run => {}
-            Given::End | Given::Torn(_) => break,
-            Given::Page(_) | Given::Note(_) => continue,
+            Fetched::Run => {}
+            Fetched::End | Fetched::Torn(_) => break,
+            Fetched::Page(_) | Fetched::Note(_) => continue,
         }
         let Some(index) = open.iter().position(|(partition, ..)| *partition == batch.partition) else { continue };
         let (_, at, before) = &mut open[index];

@@ -62,9 +62,9 @@ fn reader_starts_at_a_sequence_position_checkpoint_or_time() {
 #[test]
 fn empty_journal_is_readable_only_from_its_start() {
     let faulty = Faulty::default();
-    assert_eq!(all(&faulty).1.unwrap(), Given::End);
-    assert_eq!(rest(Reader::at_time(disk(&faulty), keys(None), 5).unwrap()).1.unwrap(), Given::End);
-    assert_eq!(rest(Reader::at_sequence(disk(&faulty), keys(None), 1).unwrap()).1.unwrap(), Given::End);
+    assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
+    assert_eq!(rest(Reader::at_time(disk(&faulty), keys(None), 5).unwrap()).1.unwrap(), Fetched::End);
+    assert_eq!(rest(Reader::at_sequence(disk(&faulty), keys(None), 1).unwrap()).1.unwrap(), Fetched::End);
     lost(Reader::at_sequence(disk(&faulty), keys(None), 2));
     lost(Reader::at_checkpoint(disk(&faulty), keys(None), &at("p", place(1))));
     assert_eq!(list(&disk(&faulty)).unwrap(), []);
@@ -88,7 +88,7 @@ fn seek_by_time_works_when_clocks_go_back() {
         let first = times.iter().position(|at| *at >= time).unwrap_or(times.len());
         assert_eq!(reader.sequence(), first as u64, "time {time}");
         let given = reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
-        assert_eq!(given == Given::End, first == times.len());
+        assert_eq!(given == Fetched::End, first == times.len());
     }
 }
 
@@ -161,7 +161,7 @@ fn seek_within_a_transaction_returns_the_rest_of_it() {
         let (given, end) = rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
         let rows: Vec<_> = given.iter().flat_map(|run| run[1..].to_vec()).collect();
         assert_eq!(rows, seen(&batch)[1 + passed as usize..]);
-        assert_eq!(end.unwrap(), Given::End);
+        assert_eq!(end.unwrap(), Fetched::End);
     }
     // The journal does not know this position. It may be before or after the transaction, so the reader returns the
     // transaction.
@@ -209,7 +209,7 @@ fn reader_never_crosses_a_gap_silently() {
     for (behind, runs) in [(from(Some(8), 1), 2), (from(Some(9), 2), 0), (from(Some(8), 0), 5), (from(Some(7), 1), 3)] {
         let (given, end) = read(&behind);
         assert!(!given.iter().any(|run| run[0].contains("Gap")), "{behind}: {given:?}");
-        assert_eq!((given.len(), end.unwrap()), (runs, Given::End), "{behind}: {given:?}");
+        assert_eq!((given.len(), end.unwrap()), (runs, Fetched::End), "{behind}: {given:?}");
     }
 }
 

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
-/// LIMIT: how many bytes are read at a time when only the heads of frames are needed. These mostly lie far apart.
+/// LIMIT: how many bytes are read at a time when only the heads of frames are needed. The heads are usually far apart.
 const SKIM: usize = 4 << 10;
 
 /// What a reader finds at an offset of a segment.
@@ -24,14 +24,14 @@ pub(super) enum Found {
     Frame(FrameHead),
     /// The segment ends here, and the next one continues.
     Next,
-    /// The journal ends here, so far.
+    /// This is the current end of the journal.
     End,
     /// A crash cut a write short here. This many bytes from here on belong to no frame.
     Torn(u64),
 }
 
 /// What is at an offset of a segment, judged by the bytes of this segment alone.
-enum Look {
+enum Probe {
     Frame(FrameHead),
     End,
     Broken,
@@ -49,7 +49,7 @@ pub(super) struct Segment {
     /// The offset of `window` in the file.
     start: u64,
     /// How many bytes to read at a time.
-    ahead: usize,
+    read_ahead: usize,
     /// The cached length of the file.
     length: u64,
 }
@@ -63,14 +63,17 @@ impl Segment {
     /// when retention has removed the segment.
     pub(super) fn open(disk: &dyn Disk, first: u64, keys: Option<&Keys>) -> Result<Option<Self>> {
         let name = segment_name(first);
-        let file = disk.open(&name).map_err(|error| unopened(first, &name, error))?;
+        let file = disk.open(&name).map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => outrun(first),
+            _ => unreadable(&name, error),
+        })?;
         let Some((mut head, bytes)) = read_head(&*file, &name, first)? else { return Ok(None) };
         if keys.is_none() {
             head.key = None;
         }
         let opener = Opener::new(head, &bytes, keys.unwrap_or(&Keys::default()))?;
-        let at = bytes.len() as u64;
-        Ok(Some(Self { file, name, opener, at, next: first, window: Vec::new(), start: 0, ahead: WINDOW, length: 0 }))
+        let (at, window) = (bytes.len() as u64, Vec::new());
+        Ok(Some(Self { file, name, opener, at, next: first, window, start: 0, read_ahead: WINDOW, length: 0 }))
     }
 
     pub(super) fn head(&self) -> &SegmentHead {
@@ -100,50 +103,52 @@ impl Segment {
 
     /// Finds the next frame like [`Segment::next`], but neither reads nor checks its payload.
     pub(super) fn skim(&mut self, disk: &dyn Disk) -> Result<Found> {
-        self.ahead = SKIM;
+        self.read_ahead = SKIM;
         self.step(disk, &mut None)
     }
 
     fn step(&mut self, disk: &dyn Disk, out: &mut Option<&mut Vec<u8>>) -> Result<Found> {
-        if let Look::Frame(head) = self.look(out)? {
+        if let Probe::Frame(head) = self.probe(out)? {
             return Ok(Found::Frame(head));
         }
         // Keep this order: read the mark file, list the segments, then read the offset again. That finds every durable
         // frame, either here or in a later segment.
         let settled = Mark::read(disk).map_or(0, |mark| mark.sequence);
-        let next_segment = self.next_segment(disk)?;
+        let next_segment = segments(disk)?.into_iter().find(|first| *first > self.head().first);
         self.window.clear();
         self.length = 0;
-        match (self.look(out)?, next_segment) {
-            (Look::Frame(head), _) => Ok(Found::Frame(head)),
-            (Look::End, None) if settled < self.next => Ok(Found::End),
-            (Look::End, Some(first)) if first == self.next => Ok(Found::Next),
-            (Look::End, None) => Err(self.damage(&format!("frames {} to {settled} are missing at its end", self.next))),
-            (Look::End, Some(first)) => Err(self.discontinuity(disk, first)),
-            (Look::Broken, None) if settled < self.next => self.classify_broken_frame(),
-            (Look::Broken, _) => Err(self.damage(&format!("frame {} is damaged", self.next))),
+        match (self.probe(out)?, next_segment) {
+            (Probe::Frame(head), _) => Ok(Found::Frame(head)),
+            (Probe::End, None) if settled < self.next => Ok(Found::End),
+            (Probe::End, Some(first)) if first == self.next => Ok(Found::Next),
+            (Probe::End, None) => {
+                Err(self.damage(&format!("frames {} to {settled} are missing at its end", self.next)))
+            }
+            (Probe::End, Some(first)) => Err(self.discontinuity(disk, first)),
+            (Probe::Broken, None) if settled < self.next => self.classify_broken_frame(),
+            (Probe::Broken, _) => Err(self.damage(&format!("frame {} is damaged", self.next))),
         }
     }
 
     /// Reads the frame at the current offset. If the frame is sound, moves past it. Checks the payload only if `out` is
     /// given.
-    fn look(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<Look> {
+    fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<Probe> {
         if self.at + FRAME as u64 > self.length {
             self.length = self.file_length()?;
         }
         if self.at == self.length {
-            return Ok(Look::End);
+            return Ok(Probe::End);
         }
         if self.at > self.length {
             return Err(damaged(&self.name, self.length, "the file is shorter than before"));
         }
-        let Some(head) = self.head_at(self.at)? else { return Ok(Look::Broken) };
+        let Some(head) = self.head_at(self.at)? else { return Ok(Probe::Broken) };
         let end = self.at + FRAME as u64 + u64::from(head.length);
         if end > self.length {
             self.length = self.file_length()?;
         }
         if end > self.length {
-            return Ok(Look::Broken);
+            return Ok(Probe::Broken);
         }
         if head.sequence != self.next {
             return Err(self.damage(&format!("found frame {} where frame {} was expected", head.sequence, self.next)));
@@ -153,22 +158,16 @@ impl Segment {
             let begin = (self.at - self.start) as usize + FRAME;
             let payload = self.window.get_mut(begin..begin + head.length as usize);
             if !payload.is_some_and(|payload| self.opener.open(&head, payload, out)) {
-                return Ok(Look::Broken);
+                return Ok(Probe::Broken);
             }
         }
         self.at = end;
         self.next += 1;
-        Ok(Look::Frame(head))
+        Ok(Probe::Frame(head))
     }
 
     fn file_length(&self) -> Result<u64> {
         self.file.length().map_err(|error| unreadable(&self.name, error))
-    }
-
-    /// Returns the first sequence of the next segment, if there is one.
-    fn next_segment(&self, disk: &dyn Disk) -> Result<Option<u64>> {
-        let first = self.head().first;
-        Ok(segments(disk)?.into_iter().find(|other| *other > first))
     }
 
     /// Decides what a broken frame at the end of the journal means: damage if it was durable once, else a torn tail.
@@ -189,8 +188,7 @@ impl Segment {
     /// Returns the error for a next segment that begins at the wrong frame, `first`.
     fn discontinuity(&self, disk: &dyn Disk, first: u64) -> Error {
         let next = self.next;
-        let removed = segments(disk).is_ok_and(|all| !all.contains(&self.head().first));
-        if removed {
+        if segments(disk).is_ok_and(|all| !all.contains(&self.head().first)) {
             return outrun(next);
         }
         if first < next {
@@ -217,7 +215,7 @@ impl Segment {
         }
         let length = self.file_length()?;
         let left = usize::try_from(length.saturating_sub(at)).unwrap_or(usize::MAX);
-        self.window.resize(count.max(self.ahead).min(left), 0);
+        self.window.resize(count.max(self.read_ahead).min(left), 0);
         let read = self.file.read(at, &mut self.window).map_err(|error| unreadable(&self.name, error))?;
         self.window.truncate(read);
         self.start = at;
@@ -245,8 +243,8 @@ fn read_head(file: &dyn DiskFile, name: &str, first: u64) -> Result<Option<(Segm
         Err(BadHead::Short) => Ok(None),
         Err(BadHead::Damaged) => Err(damaged(name, 0, "its header is damaged")),
         Err(BadHead::Version(found)) => Err(Error::config(format!(
-            "read journal segment {name}: it has format {found}, but this version of driftless reads only format \
-             {VERSION}"
+            "cannot read journal segment {name}: it has format {found}, but this version of driftless reads only \
+             format {VERSION}"
         ))),
     }
 }
@@ -281,25 +279,20 @@ pub(super) fn remove_segment(disk: &dyn Disk, first: u64) -> Result<()> {
 
 /// Returns the error for a reader whose next frame, `next`, was removed by retention.
 pub(super) fn outrun(next: u64) -> Error {
-    Error::position_lost(format!("read the journal from frame {next}: retention has removed that frame"))
-}
-
-/// Returns the error for a segment that cannot be opened. If its file is gone, retention has removed it.
-fn unopened(first: u64, name: &str, error: std::io::Error) -> Error {
-    if error.kind() == std::io::ErrorKind::NotFound { outrun(first) } else { unreadable(name, error) }
+    Error::position_lost(format!("cannot read the journal from frame {next}: retention has removed that frame"))
 }
 
 /// Returns the error for the frames `from` to `to`, whose segment file is missing.
 pub(super) fn missing(from: u64, to: u64) -> Error {
-    Error::corrupt(format!("read the journal: frames {from} to {to} are missing, because their segment file is gone"))
+    Error::corrupt(format!("cannot read the journal: frames {from} to {to} are missing; their segment file is gone"))
 }
 
 /// Returns the error for the damaged segment `name`. `at` is the offset of the damage.
 pub(super) fn damaged(name: &str, at: u64, what: &str) -> Error {
-    Error::corrupt(format!("read journal segment {name} at byte {at}: {what}; driftless uses nothing from there on"))
+    Error::corrupt(format!("cannot read journal segment {name} at byte {at}: {what}; driftless uses no later data"))
 }
 
 /// Returns the error for the file `name`, which the disk cannot read, cut or remove.
 pub(super) fn unreadable(name: &str, error: std::io::Error) -> Error {
-    Error::config(format!("access journal {name}")).because(error)
+    Error::config(format!("cannot access journal {name}")).because(error)
 }

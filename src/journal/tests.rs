@@ -82,7 +82,7 @@ pub(super) fn seen(batch: &Batch) -> Vec<String> {
 }
 
 /// Everything that a reader returned, and how it ended.
-pub(super) type Everything = (Vec<Vec<String>>, Result<Given, Error>);
+pub(super) type Everything = (Vec<Vec<String>>, Result<Fetched, Error>);
 
 pub(super) fn all(faulty: &Faulty) -> Everything {
     rest(Reader::at_beginning(disk(faulty), keys(None)).unwrap())
@@ -93,13 +93,13 @@ pub(super) fn rest(mut reader: Reader) -> Everything {
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX) {
-            Ok(Given::Run) => out.push(seen(&batch)),
-            Ok(Given::Page(snapshot)) => {
+            Ok(Fetched::Run) => out.push(seen(&batch)),
+            Ok(Fetched::Page(snapshot)) => {
                 let mut page = seen(&batch);
                 page.insert(0, format!("page of {snapshot}"));
                 out.push(page);
             }
-            Ok(Given::Note(note)) => out.push(vec![format!("{note:?}")]),
+            Ok(Fetched::Note(note)) => out.push(vec![format!("{note:?}")]),
             end => return (out, end),
         }
     }
@@ -206,7 +206,7 @@ fn waiting_threads_share_the_next_fsync() {
     });
     assert_eq!(faulty.syncs(), before + 2, "one fsync for the first thread, and one for all others");
     let (read, end) = all(&faulty);
-    assert_eq!((read.len(), end.unwrap()), (21, Given::End));
+    assert_eq!((read.len(), end.unwrap()), (21, Fetched::End));
 }
 
 #[test]
@@ -249,11 +249,11 @@ fn reader_beside_the_writer_sees_only_durable_data() {
         let batch = one(number);
         let sequence = writer.append(&batch, 0).unwrap();
         let mut given = Batch::unpooled();
-        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Given::End);
+        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Fetched::End);
         assert_eq!(reader.needs(), sequence);
         writer.commit().unwrap();
         assert_eq!(Reader::settled(&faulty), writer.durable(), "another process sees the same durable end");
-        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Given::Run);
+        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Fetched::Run);
         assert_eq!(seen(&given), seen(&batch));
     }
     assert!(segments(&faulty).unwrap().len() > 3);
@@ -379,7 +379,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
         let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let (mut rows, mut marks, mut base) = (Vec::new(), Vec::new(), Position::Start);
         let mut piece = Batch::unpooled();
-        while reader.next(&mut piece, fill, u64::MAX).unwrap() == Given::Run {
+        while reader.next(&mut piece, fill, u64::MAX).unwrap() == Fetched::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
             base = if piece.is_open() { piece.position(piece.len() - 1) } else { piece.upto().clone() };
@@ -436,7 +436,7 @@ fn buffer_of_a_large_change_is_freed() {
     };
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     for number in 0..4 {
-        assert_eq!(reader.next(&mut Batch::unpooled(), 1 << 20, u64::MAX).unwrap(), Given::Run);
+        assert_eq!(reader.next(&mut Batch::unpooled(), 1 << 20, u64::MAX).unwrap(), Fetched::Run);
         assert_eq!(held(&reader) > LARGE, number == 1, "{number}: {}", held(&reader));
     }
     assert!(held(&reader) < 3 << 20, "{}", held(&reader));
@@ -474,14 +474,14 @@ fn reader_stays_correct_beside_an_active_writer() {
             let mut batch = Batch::unpooled();
             let settled = Some(Reader::settled(&*disk)).filter(|sequence| *sequence != u64::MAX);
             match reader.next(&mut batch, usize::MAX, settled.unwrap_or(0)).unwrap() {
-                Given::Run => {
+                Fetched::Run => {
                     assert_eq!(seen(&batch), seen(&one(number)));
                     number += 1;
                     if number % 70 == 0 {
                         cursor(reader.needs()).write(&*disk).unwrap();
                     }
                 }
-                given => assert_eq!(given, Given::End),
+                given => assert_eq!(given, Fetched::End),
             }
         }
     });
@@ -567,7 +567,7 @@ proptest! {
         }
         writer.commit().unwrap();
         let (read, end) = all(&faulty);
-        prop_assert_eq!(end.unwrap(), Given::End);
+        prop_assert_eq!(end.unwrap(), Fetched::End);
         let rows: Vec<_> = read.into_iter().flat_map(|mut run| run.split_off(1)).collect();
         prop_assert_eq!(rows, wrote);
         prop_assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());

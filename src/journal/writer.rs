@@ -32,7 +32,7 @@ pub enum Pack {
     Never,
 }
 
-/// What to do when the newest part of a journal is damaged.
+/// What a new writer does if the newest segment of the journal is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDamage {
     /// Refuse to open the journal.
@@ -90,7 +90,7 @@ impl Options {
 pub struct Writer(Arc<Shared>);
 
 /// Lock order: a caller that holds `back` may lock `front`, but never the other way round.
-pub(super) struct Shared {
+struct Shared {
     front: Mutex<Front>,
     back: Mutex<Back>,
     durable: watch::Sender<u64>,
@@ -186,9 +186,9 @@ impl Writer {
     /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
     pub fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
         let mut front = self.front();
-        front.writes(snapshot)?;
+        front.require_open_snapshot(snapshot)?;
         if whole && !front.state.reached.covers_open_partitions(head) {
-            let text = format!("end snapshot {snapshot} in the journal: the journal has not reached {head} yet");
+            let text = format!("cannot end snapshot {snapshot}: the journal has not reached {head} yet");
             return Err(Error::transient(text));
         }
         front.note(&Note::Ended { snapshot, at: now, whole, head: head.clone() }, now)
@@ -211,7 +211,7 @@ impl Writer {
         front.note(&Note::Gap { at: now, why: why.to_owned(), lost }, now)
     }
 
-    /// Records that these `partitions` have ended, and that the journal forgets them.
+    /// Records that the journal stops tracking these `partitions`, which have ended.
     ///
     /// # Errors
     /// Transient, when the write buffer is full; Config, after the disk failed.
@@ -285,8 +285,8 @@ impl Writer {
         Ok(self.durable())
     }
 
-    /// Makes everything durable, including the mark file, which names the journal's end. So the next process can check
-    /// that end even after a power loss. Returns the last durable sequence.
+    /// Syncs all appended frames, and the mark file, which names the last frame. So the next process can detect missing
+    /// frames even after a power loss. Returns the last durable sequence.
     ///
     /// # Errors
     /// As [`Writer::commit`].

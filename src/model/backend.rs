@@ -12,7 +12,7 @@ impl fmt::Display for Backend {
     }
 }
 
-/// How a store holds its items.
+/// The format of the data in a store: Teleport's own, or any other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum Layout {
     /// The format in which Teleport stores its items in the backend.

@@ -74,8 +74,8 @@ impl Span {
 
     /// Returns the span between two offsets of an arena.
     fn between(start: usize, end: usize) -> Self {
-        let place = |at: usize| u32::try_from(at).expect("an arena must stay under 4 GiB");
-        Self { start: place(start), len: place(end) - place(start) }
+        let offset = |at: usize| u32::try_from(at).expect("an arena must stay under 4 GiB");
+        Self { start: offset(start), len: offset(end) - offset(start) }
     }
 
     /// Appends bytes to an arena and returns the span that they occupy there.
@@ -95,7 +95,7 @@ pub struct Change {
     table: u16,
     key: Span,
     body: Span,
-    /// The key of the older image, if `moved` is set. In a batch with [`Steps::Cursor`], the cursor.
+    /// The row's previous key, if `moved` is set. A batch with [`Steps::Cursor`] stores the cursor here instead.
     from: Span,
     at: Micros,
 }
@@ -125,7 +125,7 @@ pub struct Row<'a> {
 pub struct Mark {
     /// How many changes of the batch are at or before this position.
     pub changes: usize,
-    /// The position itself.
+    /// The position from which the source can resume.
     pub upto: Position,
 }
 
@@ -137,8 +137,9 @@ pub enum Steps {
     Ordinal,
     /// The key of the change. For scans in key order.
     Key,
-    /// A cursor that the change carries beside its key; see [`Batch::push_scanned`]. For scans of stores that cannot
-    /// read their rows in bytewise key order, such as PostgreSQL with signed numbers.
+    /// The change's cursor: bytes, stored beside the key, that grow in the order of the scan; see
+    /// [`Batch::push_scanned`]. For stores that cannot scan in bytewise key order, such as PostgreSQL with signed
+    /// numbers.
     Cursor,
 }
 
@@ -148,8 +149,8 @@ pub struct Buffers {
     arena: Vec<u8>,
     changes: Vec<Change>,
     marks: Vec<Mark>,
-    /// For each mark that was moved to a later position: its index, and its original position, which is the end of a
-    /// source transaction.
+    /// If a mark follows another one with no change between them, [`Batch::mark`] only moves the first one forward.
+    /// This list has the index of each moved mark, and its original position: the end of a source transaction.
     ends: Vec<(usize, Position)>,
     tables: Vec<Arc<Table>>,
 }
@@ -167,7 +168,8 @@ pub trait Recycler: Send + Sync {
     fn recycle(&self, buffers: Buffers);
 }
 
-/// A run of consecutive changes of one partition. See the module's documentation.
+/// Consecutive changes of one partition, and the positions from which the source can resume.
+#[derive(Default)]
 pub struct Batch {
     /// The partition that the changes belong to.
     pub partition: PartitionId,
@@ -184,7 +186,7 @@ pub struct Batch {
 impl Batch {
     /// Creates an empty batch that returns its buffers to no pool. For uses where backpressure does not matter.
     pub fn unpooled() -> Self {
-        Self::with_buffers(Buffers::default(), None)
+        Self::default()
     }
 
     /// Creates an empty batch that uses `buffers`, and returns them to `recycler` when it is dropped.
@@ -194,14 +196,8 @@ impl Batch {
         buffers.marks.clear();
         buffers.ends.clear();
         buffers.tables.clear();
-        Self {
-            partition: PartitionId::new(""),
-            steps: Steps::Ordinal,
-            base: Position::Start,
-            buffers,
-            forgotten: 0,
-            recycler,
-        }
+        let (partition, steps, base) = Default::default();
+        Self { partition, steps, base, buffers, forgotten: 0, recycler }
     }
 
     /// Copies `other` into this empty batch, which keeps its own buffers.
@@ -292,16 +288,16 @@ impl Batch {
         }
     }
 
-    /// Returns where the last source transaction before the mark at index `mark` ended. The mark itself is later if the
-    /// source was idle after that transaction.
+    /// Returns the end position of the last source transaction up to the mark with the index `mark`. This is the mark's
+    /// own position, unless the mark was moved forward because the source was idle after that transaction.
     pub fn end_before(&self, mark: usize) -> &Position {
         let ends = &self.buffers.ends;
         let moved = ends.binary_search_by_key(&mark, |(moved, _)| *moved);
         moved.map_or(&self.buffers.marks[mark].upto, |at| &ends[at].1)
     }
 
-    /// Replaces the boundary `old` by the later boundary `new` in all positions of the batch. Only allowed if no change
-    /// was committed between the two, and `new` is before the next mark.
+    /// Replaces the transaction boundary `old` by the later boundary `new`, in the batch's start position and in its
+    /// marks. The source must have committed no change between the two. `new` must be before the next mark.
     pub fn recount(&mut self, old: &Position, new: &Position) {
         if self.base.boundary() == old.boundary()
             && let Position::At { at, .. } = new
@@ -333,7 +329,7 @@ impl Batch {
         &self.base
     }
 
-    /// Returns the last position from which the source can resume, or the base if there is no mark.
+    /// Returns the position of the batch's last mark, or the position at which the batch begins if it has no mark.
     pub fn upto(&self) -> &Position {
         self.buffers.marks.last().map_or(&self.base, |mark| &mark.upto)
     }
@@ -383,8 +379,8 @@ impl Batch {
         (0..self.len()).map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. If a mark follows directly, the position is still
-    /// counted from the previous mark.
+    /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] the position counts from the
+    /// previous mark, even for the last change of a transaction.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
             Steps::Key => Position::at(self.row(index).key),

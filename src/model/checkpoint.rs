@@ -44,19 +44,16 @@ impl Checkpoint {
 
     /// Returns only the partitions of the source, without the marks of the engine.
     pub fn tail(&self) -> Self {
-        self.iter()
-            .filter(|(partition, _)| !partition.is_engine())
-            .map(|(name, at)| (name.clone(), at.clone()))
-            .collect()
+        self.iter().filter(|(name, _)| !name.is_engine()).map(|(name, at)| (name.clone(), at.clone())).collect()
     }
 
-    /// Returns whether each partition of `other` is at the same position in `self`, or further.
+    /// Returns whether `self` has reached or passed the position of `other` in every partition.
     pub fn covers(&self, other: &Self) -> bool {
         other.0.iter().all(|(partition, position)| self.get(partition) >= position)
     }
 
     /// Like [`Checkpoint::covers`], but ignores closed partitions of `other` that `self` does not list. `self` may have
-    /// forgotten them, so the positions in their children decide instead.
+    /// finished such a partition and removed it. The positions in the child partitions then show how far `self` is.
     pub fn covers_open_partitions(&self, other: &Self) -> bool {
         other.0.iter().all(|(partition, position)| {
             self.get(partition) >= position || (*position == Position::End && !self.names(partition))

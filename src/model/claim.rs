@@ -20,8 +20,8 @@ impl StreamId {
         &self.0
     }
 
-    /// Returns whether this name belongs to a mark, such as that of `promote`, and not to a pipeline. Marks have no
-    /// data.
+    /// Returns whether the record under this name is only a marker, such as the one that `promote` leaves. No pipeline
+    /// copies data under such a name.
     pub fn is_mark(&self) -> bool {
         self.0.starts_with('!')
     }
@@ -43,7 +43,7 @@ pub struct Owner(pub String);
 pub struct Scope {
     /// Backends, layouts and prefixes. The sink refuses a claim with another value.
     pub layout: String,
-    /// Tables, exclusions and masks. A claim with another value opens a gap, which a resync closes.
+    /// The tables, exclusions and masks of the copy. If a claim has another value, that counts as a gap: a resync runs.
     pub extent: String,
     /// Number of lanes. It can change only after all lanes have drained.
     pub lanes: u16,
@@ -62,17 +62,17 @@ pub struct Claim {
     pub scope: Scope,
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::Fault::Fenced`].
-    pub seen: Option<u64>,
-    /// The lane's last commit number as the claiming process read it; set only if the claim requires an idle owner. If
-    /// the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
-    pub still: Option<u64>,
+    pub seen_epoch: Option<u64>,
+    /// Set if the claim requires an idle owner: the number of the lane's last commit, as `Sink::inspect` returned it.
+    /// If the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
+    pub seen_commit: Option<u64>,
     /// Whether the destination held data that this stream did not write (`force: true`). Then another program may own
     /// the keys that only the destination has. After one claim has set this flag, it stays set in the sink's record.
     pub foreign: bool,
 }
 
 impl fmt::Display for Claim {
-    /// Writes what the claim tries to do, for error messages.
+    /// Writes the attempt for an error message, without the leading "cannot".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "claim lane {} of stream {}", self.lane, self.stream)
     }
@@ -86,14 +86,14 @@ pub struct LaneRecord {
     /// Number of the last applied commit. A claim does not reset it.
     pub number: u64,
     /// Heartbeat counter. It advances while the owner works but commits nothing, and restarts with each epoch.
-    pub beat: u64,
+    pub heartbeat: u64,
     /// The lane's progress: everything at or before this checkpoint is durable in the sink.
     pub checkpoint: Checkpoint,
 }
 
-/// The counters of all lanes of a stream; see [`StreamRecord::pulse`].
+/// The counters of all lanes of a stream; see [`StreamRecord::activity`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pulse(Vec<[u64; 3]>);
+pub struct Activity(Vec<[u64; 3]>);
 
 /// A sink's record of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,9 +119,14 @@ impl StreamRecord {
         Checkpoint::meet(self.lanes.iter().map(|lane| &lane.checkpoint))
     }
 
+    /// Returns the checkpoint of each lane.
+    pub fn checkpoints(&self) -> Vec<Checkpoint> {
+        self.lanes.iter().map(|lane| lane.checkpoint.clone()).collect()
+    }
+
     /// Returns a value that changes with each claim, commit and heartbeat of any lane. If it stays the same, the stream
     /// has no active owner.
-    pub fn pulse(&self) -> Pulse {
-        Pulse(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.beat]).collect())
+    pub fn activity(&self) -> Activity {
+        Activity(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.heartbeat]).collect())
     }
 }

@@ -20,14 +20,14 @@ pub struct Event {
     pub fields: Map<String, Value>,
     /// The fields as JSON text, if the backend stores that text.
     pub text: Option<String>,
-    /// When the event's retention began.
+    /// The time from which the event's retention period counts.
     pub created: Micros,
     /// When the event expires; `None` if the backend does not store that.
     pub expires: Option<Micros>,
 }
 
 impl Event {
-    /// The type of the event that announces a recording.
+    /// The type of the event that says that a session recording was uploaded.
     pub const UPLOAD: &str = "session.upload";
 
     /// Returns the session id in the event's fields.

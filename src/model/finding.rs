@@ -24,7 +24,7 @@ pub struct Finding {
     /// The finding, in one sentence.
     pub what: String,
     /// How to fix it; empty if no advice is known.
-    pub mend: String,
+    pub advice: String,
 }
 
 /// Data that a comparison of rows does not check, such as a table that is not copied or a generated column.
@@ -33,7 +33,7 @@ pub struct Unseen {
     /// The data and why it was not checked, in one sentence.
     pub what: String,
     /// What to do about it; empty if no advice is known.
-    pub mend: String,
+    pub advice: String,
     /// Number of rows that a separate check of this data found different.
     pub rows: u64,
     /// Whether the configuration asks to copy this data. If so, `verify` does not report the copy as equal.
@@ -42,15 +42,15 @@ pub struct Unseen {
 
 impl Unseen {
     /// Creates an entry for data that was not compared.
-    pub fn new(what: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { what: what.into(), mend: mend.into(), rows: 0, is_requested: false }
+    pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { what: what.into(), advice: advice.into(), rows: 0, is_requested: false }
     }
 }
 
 impl Finding {
     /// Creates a finding of this level.
-    pub fn new(level: Level, what: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { level, what: what.into(), mend: mend.into() }
+    pub fn new(level: Level, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { level, what: what.into(), advice: advice.into() }
     }
 
     /// Creates a finding that is only information.
@@ -59,13 +59,13 @@ impl Finding {
     }
 
     /// Creates a finding about a setting or state that works today, but will cause trouble.
-    pub fn warning(what: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self::new(Level::Warning, what, mend)
+    pub fn warning(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self::new(Level::Warning, what, advice)
     }
 
     /// Creates a finding about a setting or state that does not work.
-    pub fn error(what: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self::new(Level::Error, what, mend)
+    pub fn error(what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self::new(Level::Error, what, advice)
     }
 
     /// Creates a finding from an error whose own message says how to fix it.

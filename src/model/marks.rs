@@ -12,8 +12,8 @@
 //! | `!settled/<n>` | `End`: the sink was consistent once in this generation, and is so at every later checkpoint |
 //! | `!loaded` | `End`: a complete copy was made once, so a new generation resyncs |
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
-//! | `!table/` | `End`: the checkpoint lists the tables of the copy, as in the next row |
-//! | `!table/<id>` | a table of the copy, at the fingerprint of its definition; `End` if that is unknown |
+//! | `!table/` | `End`: every table of the copy has a `!table/<id>` mark |
+//! | `!table/<id>` | a table of the copy; the position is its definition's fingerprint, or `End` if unknown |
 //! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some may still have its end |
 //! | `!replaced` | `End`: the sink found that its data does not match these positions |
 //! | `!cloned/<scope>/<keys>` | `End`: digest of the keys that a finished copy without a pin left in the sink |
@@ -38,7 +38,8 @@ pub enum WalkId {
     Clone(u64),
 }
 
-/// A mark of the engine in a checkpoint, read from the name of its partition. The module's documentation has a table.
+/// An entry that the engine adds to a checkpoint, beside the source's positions. It is stored as a partition whose name
+/// begins with `!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamMark<'a> {
     /// A whole walk.
@@ -47,15 +48,15 @@ pub enum StreamMark<'a> {
     Range(WalkId, &'a str),
     /// The sink was consistent in the generation with this number.
     Settled(u64),
-    /// A complete copy was made once.
+    /// The sink has held a complete copy before, so a new generation resyncs instead of copying everything.
     Loaded,
     /// The hash of the copy's scope.
     Scope(&'a str),
-    /// The id of a table that the copy covers. An empty id says that every table of the copy has such a mark.
+    /// The id of a table that the copy covers. One extra mark with an empty id says that every copied table has a mark.
     Table(&'a str),
     /// A closed partition that the lanes are removing from their checkpoints.
     Ended(&'a str),
-    /// The sink's data does not match the positions.
+    /// The sink's data does not match its checkpoints, for example because a table was dropped.
     Replaced,
     /// The scope of a finished `clone`, and a digest of the keys that it left in the sink: `<scope>/<keys>`.
     Cloned(&'a str),

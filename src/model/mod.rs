@@ -20,7 +20,7 @@ pub use backend::{Backend, Layout};
 pub use batch::{Batch, Buffers, Change, Draft, Edit, Mark, Op, Recycler, Row, Steps, Table};
 pub use changes::{Changes, Commit};
 pub use checkpoint::Checkpoint;
-pub use claim::{Claim, LaneRecord, Owner, Pulse, Scope, StreamId, StreamRecord};
+pub use claim::{Activity, Claim, LaneRecord, Owner, Scope, StreamId, StreamRecord};
 pub use event::Event;
 pub use finding::{Finding, Level, Unseen};
 pub use hash::bucket;

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 /// The name contains the *lineage* of the sequence, such as PostgreSQL's system identifier and slot, or SQLite's file
 /// identity and log generation. So positions of two lineages are never compared by accident. Names that start with `!`
 /// belong to the engine; [`crate::model::StreamMark`] lists them.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PartitionId(Arc<str>);
 
 impl PartitionId {
@@ -49,7 +49,7 @@ pub enum Position {
     /// Before the first change.
     #[default]
     Start,
-    /// After the boundary `at`, and after `ordinal` further changes of the source transaction that follows it.
+    /// A position within the partition: the transaction boundary `at`, plus `ordinal` changes of the next transaction.
     At {
         /// The boundary: bytes that sort in the order of the partition. Status shows them as they are, so backends
         /// choose readable ones (`00000000/0153B248`). Empty means the start of the partition.
@@ -111,8 +111,7 @@ impl fmt::Display for Position {
                 f.write_str("@")?;
                 for &byte in at.iter() {
                     match byte {
-                        b'%' | b'#' => write!(f, "%{byte:02X}")?,
-                        0x21..=0x7e => write!(f, "{}", char::from(byte))?,
+                        0x21..=0x7e if !matches!(byte, b'%' | b'#') => write!(f, "{}", char::from(byte))?,
                         _ => write!(f, "%{byte:02X}")?,
                     }
                 }
@@ -126,18 +125,18 @@ impl FromStr for Position {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let broken = || Error::corrupt(format!("read position {text:?}: this version does not know its format"));
+        let broken = || Error::corrupt(format!("cannot read position {text:?}: this version does not know its format"));
         let rest = match text {
             "start" => return Ok(Self::Start),
             "end" => return Ok(Self::End),
             _ => text.strip_prefix('@').ok_or_else(broken)?,
         };
-        let (place, ordinal) = match rest.split_once('#') {
-            Some((place, ordinal)) => (place, ordinal.parse().map_err(|_| broken())?),
+        let (boundary, ordinal) = match rest.split_once('#') {
+            Some((boundary, ordinal)) => (boundary, ordinal.parse().map_err(|_| broken())?),
             None => (rest, 0),
         };
-        let mut at = Vec::with_capacity(place.len());
-        let mut bytes = place.bytes();
+        let mut at = Vec::with_capacity(boundary.len());
+        let mut bytes = boundary.bytes();
         while let Some(byte) = bytes.next() {
             if byte == b'%' {
                 let mut digit = || bytes.next().and_then(|d| char::from(d).to_digit(16)).ok_or_else(broken);

@@ -9,7 +9,8 @@ use crate::model::{Micros, Scope, StreamId, StreamRecord};
 
 /// The beginning of the mark's stream name.
 const STREAM: &str = "!promoted";
-/// The mark's layout. Sinks do not count streams with a raw layout as writers of Teleport's tables.
+/// The layout in the mark's record. It says `raw`, so that sinks do not mistake the mark for a stream that writes
+/// Teleport's tables.
 const LAYOUT: &str = "raw promoted";
 
 /// Says when a destination was promoted, and with what result.
@@ -17,12 +18,13 @@ const LAYOUT: &str = "raw promoted";
 pub struct Promotion {
     /// When the destination was promoted.
     pub at: Micros,
-    /// The receipt of `promote`, as JSON. Empty in a mark that has ended.
+    /// The result of `promote`, as JSON. Empty if the cluster has since moved to another store.
     pub receipt: String,
 }
 
 impl Promotion {
-    /// Returns an ended mark, for a store that its cluster has left. `at` is when the cluster's new store was promoted.
+    /// Returns the mark for a store that was promoted earlier, and whose cluster has since moved to another store. `at`
+    /// is when that other store was promoted.
     pub fn ended(at: Micros) -> Self {
         Self { at, receipt: String::new() }
     }
@@ -39,13 +41,12 @@ impl Promotion {
         StreamId::new(format!("{STREAM}{part}"))
     }
 
-    /// Returns the scope of the mark's record.
+    /// Encodes the mark as a [`Scope`], so that a sink can store it in the record of a stream.
     pub fn scope(&self) -> Scope {
         Scope { layout: LAYOUT.into(), extent: format!("{}\n{}", self.at, self.receipt), lanes: 1 }
     }
 
-    /// Reads the mark from its record. A record with an unreadable time still marks the store as live; its time
-    /// becomes 0.
+    /// Reads the mark from its record. If the record's time cannot be parsed, `at` is 0, and the mark counts as live.
     pub fn of(record: &StreamRecord) -> Self {
         let (at, receipt) = record.scope.extent.split_once('\n').unwrap_or_default();
         Self { at: at.parse().unwrap_or_default(), receipt: receipt.to_owned() }

@@ -12,28 +12,26 @@ use crate::objects::store::Object;
 /// An object of the source, with the destination's object of the same name.
 pub type Pair = (Object, Option<Object>);
 
+/// Returns each object of the listing `source`, with the object of the same name in the listing `sink`. Skips objects
+/// that only `sink` has: the source's lifecycle rules may have removed them, or a promoted cluster has written them.
+pub fn pairs<'a>(layout: Layout, source: Listing<'a>, sink: Listing<'a>) -> BoxStream<'a, Result<Pair>> {
+    let pairs = Pairs { layout, source, sink: sink.fuse(), read_ahead: VecDeque::new() };
+    let next = |mut pairs: Pairs<'a>| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
+    futures_util::stream::try_unfold(pairs, next).boxed()
+}
+
+type Listing<'a> = BoxStream<'a, Result<Object>>;
+
 /// Reads two listings side by side.
-pub struct Pairs<'a> {
+struct Pairs<'a> {
     layout: Layout,
-    source: BoxStream<'a, Result<Object>>,
-    sink: Fuse<BoxStream<'a, Result<Object>>>,
-    /// The destination's objects of the current group, and the first one after it.
+    source: Listing<'a>,
+    sink: Fuse<Listing<'a>>,
+    /// The destination's objects in the current [`Layout::group`], and the first object of a later group.
     read_ahead: VecDeque<Object>,
 }
 
-impl<'a> Pairs<'a> {
-    /// Pairs two listings of the same names.
-    pub fn new(layout: Layout, source: BoxStream<'a, Result<Object>>, sink: BoxStream<'a, Result<Object>>) -> Self {
-        Self { layout, source, sink: sink.fuse(), read_ahead: VecDeque::new() }
-    }
-
-    /// Returns a stream of all objects of the source. It skips objects that only the destination has: the source's
-    /// lifecycle rules may have removed them, or a promoted cluster has written them.
-    pub fn stream(self) -> BoxStream<'a, Result<Pair>> {
-        let next = |mut pairs: Self| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
-        futures_util::stream::try_unfold(self, next).boxed()
-    }
-
+impl Pairs<'_> {
     async fn next(&mut self) -> Result<Option<Pair>> {
         let Some(object) = self.source.try_next().await? else { return Ok(None) };
         let (layout, group) = (self.layout, self.layout.group(&object.name));
@@ -59,7 +57,7 @@ mod tests {
             let objects = names.iter().map(|name| Ok(Object { name: (*name).to_owned(), ..Object::default() }));
             futures_util::stream::iter(objects.collect::<Vec<_>>()).boxed()
         };
-        let pairs = Pairs::new(Layout::Recordings, listing(source), listing(sink)).stream();
+        let pairs = pairs(Layout::Recordings, listing(source), listing(sink));
         let pairs: Vec<Pair> = pairs.try_collect().await.unwrap();
         assert_eq!(pairs.len(), source.len());
         pairs.into_iter().filter(|(_, copy)| copy.is_none()).map(|(object, _)| object.name).collect()

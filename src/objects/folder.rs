@@ -24,12 +24,13 @@ use crate::objects::layout::{LINK, Layout, UNFINISHED};
 use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
 
-/// LIMIT: file names in memory. To list a folder with more files, driftless scans it once for each page.
+/// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
+/// page.
 const PAGE: usize = 20_000;
 /// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// LIMIT: age after which an unfinished file counts as abandoned.
-const ABANDONED: Duration = Duration::from_secs(86_400);
+const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 /// A folder with objects.
 #[derive(Clone, Debug)]
@@ -56,14 +57,14 @@ impl Folder {
         let attempt = format!("{verb} {}", path.display());
         Box::pin(async move {
             let done = tokio::task::spawn_blocking(move || work(&folder, &path)).await;
-            done.map_err(|_| Error::bug(format!("{attempt}: the task has panicked")))?.map_err(|error| {
+            done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?.map_err(|error| {
                 let (fault, advice) = match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => (Fault::Refused, "; check `uri`"),
                     ErrorKind::PermissionDenied => (Fault::Refused, "; run driftless as a user with this permission"),
                     ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
                     _ => (Fault::Transient, ""),
                 };
-                Error::new(fault, format!("{attempt}: {error}{advice}"))
+                Error::new(fault, format!("cannot {attempt}: {error}{advice}"))
             })
         })
     }
@@ -126,10 +127,10 @@ impl Folder {
         self.root.join(UNFINISHED).join(id)
     }
 
-    /// Fails if [`Objects::make`] has not prepared this folder. Then its file system is probably no longer mounted.
+    /// Fails if the subfolder that [`Objects::make`] creates is missing. Then the file system was probably unmounted.
     pub(super) fn require_made(&self) -> io::Result<()> {
         let gone =
-            "the destination is no longer the folder that driftless has opened; mount it again, or restart driftless";
+            "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
         self.root.join(UNFINISHED).try_exists()?.then_some(()).ok_or_else(|| io::Error::other(gone))
     }
 
@@ -176,7 +177,7 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
-/// Converts a `NotFound` error, so that [`Folder::blocking`] reports it as [`Fault::PositionLost`].
+/// Changes the kind of a `NotFound` error, so that [`Folder::blocking`] reports it as [`Fault::PositionLost`].
 fn gone(error: io::Error, what: &str) -> io::Error {
     if error.kind() == ErrorKind::NotFound { io::Error::new(ErrorKind::StaleNetworkFileHandle, what) } else { error }
 }
@@ -185,8 +186,9 @@ fn tag(file: &Metadata) -> String {
     format!("{} {}.{}", file.len(), file.mtime(), file.mtime_nsec())
 }
 
-fn age(file: &Metadata) -> Duration {
-    file.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
+fn is_abandoned(entry: &fs::DirEntry) -> bool {
+    let modified = entry.metadata().and_then(|file| file.modified());
+    modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER))
 }
 
 impl Objects for Folder {
@@ -204,8 +206,8 @@ impl Objects for Folder {
         let listed = object.tag.clone();
         self.blocking("read", &object.name, move |_, path| {
             let file = no_follow().open(path).map_err(|error| gone(error, "the file is gone"))?;
-            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE) {
-                std::thread::sleep(SETTLE - age);
+            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE_TIME) {
+                std::thread::sleep(SETTLE_TIME - age);
             }
             let bytes = read_range(&file, range)?;
             if tag(&file.metadata()?) != listed {
@@ -219,9 +221,8 @@ impl Objects for Folder {
         self.blocking("create", name, move |folder, path| {
             let (id, file) = folder.begin_file()?;
             let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
-            written
-                .and_then(|()| folder.publish(&id, path))
-                .inspect_err(|_| drop(fs::remove_file(folder.unfinished(&id))))
+            let published = written.and_then(|()| folder.publish(&id, path));
+            published.inspect_err(|_| drop(fs::remove_file(folder.unfinished(&id))))
         })
     }
 
@@ -232,10 +233,8 @@ impl Objects for Folder {
     fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
-            let file = no_follow()
-                .write(true)
-                .open(folder.unfinished(&id))
-                .map_err(|error| gone(error, "the partly written file is gone"))?;
+            let file = no_follow().write(true).open(folder.unfinished(&id));
+            let file = file.map_err(|error| gone(error, "the partly written file is gone"))?;
             file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
         })
     }
@@ -265,16 +264,15 @@ impl Objects for Folder {
     fn make(&self) -> Fut<'_, ()> {
         self.blocking("create", UNFINISHED, |_, path| {
             make_folder(path)?;
-            let is_abandoned = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|file| age(&file) > ABANDONED);
             fs::read_dir(path)?.flatten().filter(is_abandoned).try_for_each(|entry| fs::remove_file(entry.path()))
         })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         self.blocking("write to", "", |_, path| {
-            let there = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
-            rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
-            Ok(Vec::from_iter((there != path).then(|| Finding::note(format!("`run` creates {}", path.display())))))
+            let nearest = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
+            rustix::fs::access(nearest.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
+            Ok(Vec::from_iter((nearest != path).then(|| Finding::note(format!("`run` creates {}", path.display())))))
         })
     }
 }

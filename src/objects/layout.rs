@@ -30,7 +30,7 @@ impl Layout {
     /// Returns whether the folder `name` can hold objects of this layout. `name` has no slash at its end.
     pub fn has_folder(self, name: &str) -> bool {
         match self {
-            // Each store keeps its unfinished uploads in folders.
+            // Recordings are never in a subfolder. Teleport uses subfolders for its unfinished uploads.
             Self::Recordings => false,
             Self::AuditLog => !name.contains('/') && !["records", "upload", "playbacks", UNFINISHED].contains(&name),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),

@@ -1,14 +1,14 @@
 //! Copies Teleport's audit log files from folder to folder. Each server appends one line of JSON for each event to the
 //! file of the day, and the symbolic link `events.log` leads to the newest file.
 //!
-//! Invariant: the copy of a file only grows, and only while its end equals the source's bytes at the same offset. If
-//! they differ, the file has *forked*: a promoted server has written to the copy, or the source was rewritten. Each
-//! side then has events that the other lacks, so driftless keeps the copy and begins a second copy, `<name>.fork-1`.
+//! Invariant: driftless only appends to a copy, and only if the copy's last bytes equal the source's bytes at the same
+//! offset. If they differ, the file has *forked*: a promoted server has written to the copy, or the source was
+//! rewritten. Each side then has events that the other lacks, so driftless keeps the copy and begins a second copy,
+//! `<name>.fork-1`.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const CHUNK: u64 = 1 << 20;
 /// How many bytes at the end of a copy must equal the source. That covers several events, each with a unique id.
 const OVERLAP: u64 = 4 << 10;
 /// LIMIT: copies of one file. A file that forks more often counts as different.
-const FORKS: usize = 10;
+const MAX_FORKS: usize = 10;
 /// LIMIT: after this time a pass checks a copy again, even if the source's file is unchanged.
 const RECHECK_AFTER: Duration = Duration::from_secs(30);
 
@@ -46,13 +46,14 @@ enum Step {
 pub struct Logs {
     source: Folder,
     sink: Folder,
-    /// For each file whose copy is up to date: the source's tag at the last check, and the copy's fork number.
+    /// For each file whose copy is up to date: the source file's [`Object::tag`] at the last check, and the `N` in the
+    /// copy's `.fork-N` (0 for the first copy).
     equal: HashMap<String, (String, usize)>,
     /// When `equal` was last emptied.
     emptied: Instant,
 }
 
-/// Returns the name of a copy of `file`. Teleport ignores a fork, so a search finds no event twice.
+/// Returns the name of a copy of `file`. Teleport ignores names that end in `.fork-N`, so it shows no event twice.
 fn copy_name(file: &Object, fork: usize) -> String {
     if fork == 0 { file.name.clone() } else { format!("{}.fork-{fork}", file.name) }
 }
@@ -98,13 +99,9 @@ impl Logs {
 
     async fn follow(&mut self, file: &Object, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
         let (source, mut fork, mut has_grown) = (self.open(file).await?, 0, false);
-        while fork < FORKS {
-            let (source, size) = (Arc::clone(&source), file.size);
-            match self
-                .sink
-                .blocking("append to", &copy_name(file, fork), move |_, to| append(&source, size, to))
-                .await?
-            {
+        while fork < MAX_FORKS {
+            let (source, size, name) = (Arc::clone(&source), file.size, copy_name(file, fork));
+            match self.sink.blocking("append to", &name, move |_, to| append(&source, size, to)).await? {
                 Step::Append(lines) => {
                     appended(&lines);
                     has_grown = true;
@@ -131,12 +128,8 @@ impl Logs {
         for file in self.files(tally).await? {
             let (source, begun, mut fork) = (self.open(&file).await?, Instant::now(), 0);
             loop {
-                let (source, size) = (Arc::clone(&source), file.size);
-                match self
-                    .sink
-                    .blocking("read", &copy_name(&file, fork), move |_, to| compare(&source, size, to))
-                    .await?
-                {
+                let (source, size, name) = (Arc::clone(&source), file.size, copy_name(&file, fork));
+                match self.sink.blocking("read", &name, move |_, to| compare(&source, size, to)).await? {
                     Step::Forked => fork += 1,
                     Step::Append(_) if begun.elapsed() < lag => tokio::time::sleep(lag / 20).await,
                     Step::Append(_) if fork == 0 => break tally.missing.add(&file),
@@ -166,7 +159,7 @@ fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<
     let copied = copy.metadata()?.len();
     let end = copied.min(source.metadata()?.len());
     for start in (end.saturating_sub(overlap)..end).step_by(CHUNK as usize) {
-        let piece: Range<u64> = start..end.min(start + CHUNK);
+        let piece = start..end.min(start + CHUNK);
         if read_range(source, piece.clone())? != read_range(copy, piece)? {
             return Ok(Step::Forked);
         }
@@ -198,7 +191,7 @@ fn compare(source: &File, size: u64, to: &Path) -> io::Result<Step> {
 /// If `events.log` in `source` points to one of `files`, points `events.log` in `sink` to that file's copy.
 fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
     let Ok(target) = fs::read_link(source.join(LINK)) else { return Ok(()) };
-    // The server may know the folder under another path, so compare only the end.
+    // The Teleport server may see the folder under another path, so compare only the end of the link's target.
     let names = files.iter().map(|file| &file.name).filter(|name| target.ends_with(name));
     let Some(name) = names.max_by_key(|name| name.len()) else { return Ok(()) };
     // Keep an absolute link: Teleport has created it, so a server runs on the destination.

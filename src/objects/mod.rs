@@ -22,7 +22,7 @@ pub mod transfer;
 
 use std::sync::Arc;
 
-use self::settings::{Place, Settings};
+use self::settings::{Location, Settings};
 use self::store::Objects;
 use crate::error::Result;
 
@@ -31,13 +31,13 @@ use crate::error::Result;
 /// # Errors
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
-    match &settings.place {
-        Place::Folder(path) => Ok(Arc::new(folder::Folder::new(path, settings.layout))),
+    match &settings.location {
+        Location::Folder(path) => Ok(Arc::new(folder::Folder::new(path, settings.layout))),
         #[cfg(feature = "buckets")]
         _ => Ok(Arc::new(bucket::Bucket::new(settings))),
         #[cfg(not(feature = "buckets"))]
         _ => Err(crate::error::Error::config(format!(
-            "open {settings}: this build of driftless lacks the feature `buckets`"
+            "cannot open {settings}: this build of driftless lacks the feature `buckets`"
         ))),
     }
 }

@@ -10,7 +10,7 @@ use futures_util::TryStreamExt as _;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
-use crate::objects::compare::Pairs;
+use crate::objects::compare::pairs;
 use crate::objects::layout::is_portable;
 use crate::objects::store::Object;
 use crate::objects::transfer::{Copier, Outcome};
@@ -25,9 +25,9 @@ const MAX_NAMES: usize = 20;
 pub struct Count {
     /// Number of objects.
     pub objects: u64,
-    /// Their size in bytes.
+    /// Total size of the objects in bytes.
     pub bytes: u64,
-    /// The names of the first twenty, with control characters escaped.
+    /// The names of the first twenty objects, with control characters escaped.
     pub names: Vec<String>,
 }
 
@@ -51,13 +51,14 @@ impl Count {
 pub struct Tally {
     /// The objects of the source.
     pub listed: Count,
-    /// Objects that the destination lacked. A pass has copied them.
+    /// Objects that the destination lacked. A pass counts them once it has copied them; a comparison only counts them.
     pub missing: Count,
     /// Objects whose copy differs. driftless does not replace these copies.
     pub different: Count,
     /// Objects that cannot be copied, because they are unreadable or their names are not portable.
     pub left_out: Count,
-    /// Objects that have later versions at the source, and log files that have forked.
+    /// Objects that were overwritten at the source, so that they have several versions. Also log files whose copy has
+    /// diverged from the source.
     pub rewritten: Count,
     /// The pass has finished with every object up to this name.
     pub done: String,
@@ -104,7 +105,7 @@ impl Copies {
         }
     }
 
-    /// Returns the name after which a new pass must resume: that of the object before the first running or failed copy.
+    /// Returns the name of the object before the first running or failed copy. A new pass resumes after that object.
     fn before_unfinished(&self) -> Option<&String> {
         let failed = self.failed.as_ref().map(|(number, before, _)| (number, before));
         self.open.first_key_value().into_iter().chain(failed).min().map(|(_, before)| before)
@@ -123,14 +124,14 @@ pub async fn pass(
     progress: &(dyn Fn(&Tally) + Sync),
 ) -> Result<()> {
     let after = tally.done.clone();
-    let mut pairs =
-        Pairs::new(copier.layout, copier.source.list(prefix, &after), copier.sink.list(prefix, &after)).stream();
+    let mut pairs = pairs(copier.layout, copier.source.list(prefix, &after), copier.sink.list(prefix, &after));
     let (mut copies, mut last, mut is_listed) = (Copies::default(), after.clone(), false);
     while copies.failures_in_a_row < MAX_FAILURES && !(is_listed && copies.running.is_empty()) {
         tokio::select! {
             biased;
             Some(ended) = copies.running.join_next() => {
-                let (number, object, outcome) = ended.map_err(|_| Error::bug("copy an object: its task has panicked"))?;
+                let panicked = |_| Error::bug("cannot copy an object: its task has panicked");
+                let (number, object, outcome) = ended.map_err(panicked)?;
                 copies.finish(number, &object, outcome, tally);
             }
             pair = pairs.try_next(), if !is_listed && copies.running.len() < copier.parallel => {

@@ -1,7 +1,7 @@
 //! Reads one side of a pipeline that copies objects. Its `uri` has the form of Teleport's `audit_sessions_uri`.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 
@@ -15,7 +15,7 @@ pub const TYPE: &str = "objects";
 
 const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
 
-/// The known options of a URI: driftless uses them, or they do not affect a copy. Any other option causes a note.
+/// The options of a URI that driftless uses, or that do not affect a copy. For any other option the user gets a note.
 const OPTIONS: [&str; 13] = [
     "complete_initiators",
     "credentialsPath",
@@ -38,7 +38,7 @@ pub struct Settings {
     /// What the side holds.
     pub layout: Layout,
     /// The bucket or the folder.
-    pub place: Place,
+    pub location: Location,
     /// The prefix of all names in a bucket. Empty, or ends with a slash.
     pub prefix: String,
     /// The URI, as the configuration has it. It holds no secret.
@@ -47,7 +47,7 @@ pub struct Settings {
 
 /// A bucket or a folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     /// A folder of this machine.
     Folder(PathBuf),
     /// A bucket of Amazon S3, or of a store with the same protocol.
@@ -79,7 +79,7 @@ pub struct S3 {
     pub bucket: String,
     /// The region. If `None`, it comes from the environment, the profile or the machine.
     pub region: Option<String>,
-    /// The address for requests, if it is not the region's own.
+    /// The URL to send requests to. `None`: the default endpoint of the region.
     pub endpoint: Option<String>,
     /// Whether the bucket's name goes into the host name of `endpoint`, and not into the path.
     pub is_virtual_host: bool,
@@ -102,11 +102,11 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = format!("/{}", self.prefix);
         let path = path.trim_end_matches('/');
-        match &self.place {
-            Place::Folder(folder) => write!(f, "file://{}", folder.display()),
-            Place::S3(S3 { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
-            Place::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
-            Place::Azure { account, container, .. } => write!(f, "azblob://{account}/{container}{path}"),
+        match &self.location {
+            Location::Folder(folder) => write!(f, "file://{}", folder.display()),
+            Location::S3(S3 { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
+            Location::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
+            Location::Azure { account, container, .. } => write!(f, "azblob://{account}/{container}{path}"),
         }
     }
 }
@@ -123,7 +123,7 @@ impl Settings {
         for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
             keys.context.note(keys.line_of("uri"), format!("driftless ignores the option `{name}` in `uri`"));
         }
-        if let Place::S3(s3) = &mut settings.place {
+        if let Location::S3(s3) = &mut settings.location {
             (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
             s3.keys = match keys.text("access_key")? {
                 Some(id) => Some((id, keys.required_secret("secret_key", "the secret of `access_key`")?)),
@@ -144,9 +144,9 @@ impl Settings {
         if parts.scheme != "file" && !is_host(parts.host) {
             return Err("must name a bucket or a host after `://`, without a user or a password".to_owned());
         }
-        let (place, prefix) = match parts.scheme {
+        let (location, prefix) = match parts.scheme {
             "file" if parts.host.is_empty() && parts.path.len() > 1 => {
-                (Place::Folder(parts.path.into()), String::new())
+                (Location::Folder(parts.path.into()), String::new())
             }
             "file" => return Err("must have an absolute path, such as file:///var/lib/teleport/log".to_owned()),
             _ if layout == Layout::AuditLog => {
@@ -162,7 +162,7 @@ impl Settings {
             prefix if is_portable(prefix) => format!("{prefix}/"),
             _ => return Err("has a path with `//`, `.` or `..` in it; remove these parts".to_owned()),
         };
-        Ok(Self { layout, place, prefix, uri: uri.to_owned() })
+        Ok(Self { layout, location, prefix, uri: uri.to_owned() })
     }
 
     /// Returns whether a listing of one side would include the objects of the other.
@@ -171,13 +171,9 @@ impl Settings {
     }
 
     fn contains(&self, other: &Self) -> bool {
-        let rest = match (&self.place, &other.place) {
-            (Place::Folder(ours), Place::Folder(theirs)) => {
-                theirs.strip_prefix(ours).ok().and_then(|rest| rest.to_str())
-            }
-            (Place::S3(ours), Place::S3(theirs))
-                if (&ours.bucket, &ours.endpoint) == (&theirs.bucket, &theirs.endpoint) =>
-            {
+        let rest = match (&self.location, &other.location) {
+            (Location::Folder(ours), Location::Folder(theirs)) => theirs.strip_prefix(ours).ok().and_then(Path::to_str),
+            (Location::S3(a), Location::S3(b)) if (&a.bucket, &a.endpoint) == (&b.bucket, &b.endpoint) => {
                 other.prefix.strip_prefix(&self.prefix)
             }
             (ours, theirs) => other.prefix.strip_prefix(&self.prefix).filter(|_| ours == theirs),
@@ -232,12 +228,12 @@ impl<'a> Uri<'a> {
         }
     }
 
-    fn s3(&self) -> Result<Place, String> {
+    fn s3(&self) -> Result<Location, String> {
         let region = self.option("region");
         if !region.iter().map(String::as_str).chain([self.host]).all(is_name) {
             return Err("must have only letters, digits, `.`, `-` and `_` in its bucket and its `region`".to_owned());
         }
-        Ok(Place::S3(S3 {
+        Ok(Location::S3(S3 {
             bucket: self.host.to_owned(),
             region,
             endpoint: self.endpoint()?,
@@ -249,15 +245,15 @@ impl<'a> Uri<'a> {
         }))
     }
 
-    fn gcs(&self) -> Result<Place, String> {
+    fn gcs(&self) -> Result<Location, String> {
         if self.path.len() > 1 {
-            return Err("has a path, but Teleport reads it only from an option; write gs://bucket?path=…".to_owned());
+            return Err("has a path, but Teleport takes paths only from an option; use gs://bucket?path=…".to_owned());
         }
         let (bucket, credentials) = (self.host.to_owned(), self.option("credentialsPath"));
-        Ok(Place::Gcs { bucket, credentials, endpoint: self.endpoint()? })
+        Ok(Location::Gcs { bucket, credentials, endpoint: self.endpoint()? })
     }
 
-    fn azure(&self) -> Result<Place, String> {
+    fn azure(&self) -> Result<Location, String> {
         let address = self.address(if self.scheme == "azblob" { "https" } else { "http" }, self.host)?;
         // An emulator has the account in the path, and Azure has it in the host name.
         let (account, endpoint) = match self.path.trim_matches('/') {
@@ -268,7 +264,7 @@ impl<'a> Uri<'a> {
         if !is_name(account) || !is_name(&container) {
             return Err("must name an account, such as azblob://account.blob.core.windows.net".to_owned());
         }
-        Ok(Place::Azure { account: account.to_owned(), endpoint, container })
+        Ok(Location::Azure { account: account.to_owned(), endpoint, container })
     }
 }
 
@@ -302,7 +298,8 @@ mod tests {
         ] {
             assert_eq!(parsed(uri).to_string(), name);
         }
-        let Place::S3(s3) = parsed("s3://b?endpoint=minio:9000&insecure=true&sse_kms_key=k").place else { panic!() };
+        let location = parsed("s3://b?endpoint=minio:9000&insecure=true&sse_kms_key=k").location;
+        let Location::S3(s3) = location else { panic!() };
         assert_eq!((s3.endpoint.as_deref(), s3.kms_key.as_deref()), (Some("http://minio:9000"), Some("k")));
     }
 

@@ -19,9 +19,10 @@ pub struct Object {
     pub size: u64,
     /// A text that changes with the contents, such as an ETag. Tags of different stores are not comparable.
     pub tag: String,
-    /// The id of the version, if a request must name it.
+    /// The version id that a read must ask for; `None` if the object has no versions to choose from.
     pub version: Option<String>,
-    /// Whether the store also has later versions. Teleport writes a recording once, so they may be forged.
+    /// Whether the store also has later versions of the object. Teleport writes a recording only once, so a later
+    /// version may be a forgery.
     pub has_later_versions: bool,
     /// Whether driftless cannot read the object: it is in an archive such as S3 Glacier, or it is no ordinary file.
     pub is_unreadable: bool,
@@ -39,8 +40,8 @@ pub struct Upload {
 /// The objects of one side.
 pub trait Objects: Send + Sync {
     /// Lists the objects of the side's layout whose names begin with `prefix` and come after `after`. The listing is
-    /// sorted by [`crate::objects::layout::Layout::group`]. It may begin with the whole group of `after`. The error is
-    /// Refused if the store does not exist.
+    /// sorted by [`crate::objects::layout::Layout::group`]. It may also include earlier names from the group of
+    /// `after`. Fails with [`crate::error::Fault::Refused`] if the store does not exist.
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>>;
 
     /// Reads exactly these bytes of a listed object. Fails if the object has changed since the listing.
@@ -62,7 +63,7 @@ pub trait Objects: Send + Sync {
     /// Removes the parts of an upload.
     fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()>;
 
-    /// Returns whether the store itself refuses bytes that were damaged on their way to it.
+    /// Returns whether the store itself refuses an upload that was damaged in transit.
     fn verifies_uploads(&self) -> bool;
 
     /// Removes an object that this process has just created, because its bytes are damaged.

@@ -24,9 +24,9 @@ use crate::objects::layout::Layout;
 use crate::objects::store::{Object, Objects, Upload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.
-const PART: u64 = 8 << 20;
-/// LIMIT: S3 and GCS take this many parts for one object. Above 78 GiB the parts grow.
-const PARTS: u64 = 10_000;
+const PART_SIZE: u64 = 8 << 20;
+/// LIMIT: S3 and GCS take this many parts for one object. An object above 78 GiB gets larger parts.
+const MAX_PARTS: u64 = 10_000;
 /// LIMIT: parts of one object in flight. Other objects get the rest of the memory.
 const PARTS_AT_ONCE: usize = 4;
 /// Pause between two checks whether another pass has finished an object.
@@ -45,12 +45,12 @@ pub enum Outcome {
 
 /// Limits the memory and the rate of all copies of one pipeline.
 pub struct Budget {
-    /// One permit for each KiB.
+    /// The free memory, as one permit for each KiB.
     memory: Semaphore,
     kibibytes: u32,
     /// Bytes a second; `None` without a limit.
     rate: Option<u64>,
-    /// When the rate allows the next read.
+    /// The earliest time at which `rate` allows the next read.
     next_read: Mutex<Instant>,
 }
 
@@ -61,10 +61,10 @@ impl Budget {
         Self { memory: Semaphore::new(kibibytes as usize), kibibytes, rate, next_read: Mutex::new(Instant::now()) }
     }
 
-    /// Waits until `bytes` may be read. A part that is larger than the memory gets all of it.
+    /// Waits until `bytes` may be read. If `bytes` exceeds the memory limit, takes the whole limit.
     async fn take(&self, bytes: u64) -> SemaphorePermit<'_> {
-        let wanted = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(self.kibibytes);
-        let permit = self.memory.acquire_many(wanted).await.expect("the semaphore is never closed");
+        let needed = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(self.kibibytes);
+        let permit = self.memory.acquire_many(needed).await.expect("the semaphore is never closed");
         if let Some(rate) = self.rate {
             let due = {
                 let mut next = self.next_read.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,7 @@ pub struct Copier {
     pub parallel: usize,
     /// The limits of memory and rate.
     pub budget: Budget,
-    /// The folder for the records of uploads.
+    /// The folder for the files that record the progress of multipart uploads.
     pub uploads: PathBuf,
     /// A callback for each object that the copier has created.
     pub created: Box<dyn Fn(&Object) + Send + Sync>,
@@ -98,7 +98,7 @@ pub struct Copier {
     pub busy: Mutex<HashSet<String>>,
 }
 
-/// The first line of an upload's record.
+/// The first line of the local file that records a multipart upload.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct UploadHeader {
     size: u64,
@@ -110,7 +110,7 @@ struct UploadHeader {
 #[derive(Serialize, Deserialize)]
 struct Part {
     id: String,
-    /// SHA-256 of its bytes. Empty if the destination has verified them.
+    /// SHA-256 of the part's bytes. Empty if the destination verifies uploads itself.
     checksum: String,
 }
 
@@ -133,12 +133,12 @@ impl Copier {
     /// # Errors
     /// Any error of either side. Transient if the bytes were damaged on their way.
     pub async fn copy(&self, object: &Object) -> Result<Outcome> {
-        // A listing and an announcement may find the same object. They must not share the record of its upload.
+        // A listing and an audit event may start copies of the same object. Run one at a time: they share a record.
         while !self.busy().insert(object.name.clone()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let _busy = Busy(self, &object.name);
-        let created = if object.size <= PART { self.whole(object).await } else { self.in_parts(object).await };
+        let created = if object.size <= PART_SIZE { self.whole(object).await } else { self.in_parts(object).await };
         if let Some(checksums) = created? {
             self.read_back(object, &checksums).await?;
             (self.created)(object);
@@ -148,7 +148,7 @@ impl Copier {
             Some(copy) if copy.size == object.size => Ok(Outcome::Exists),
             Some(_) => Ok(Outcome::Different),
             None => Err(Error::transient(format!(
-                "create {}: the destination says that this name is in use, but lists no such object",
+                "cannot create {}: the destination says that this name is in use, but lists no such object",
                 object.name
             ))),
         }
@@ -245,7 +245,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Compares a new object with the checksums of the source's bytes, unless the destination has done that itself.
+    /// Reads a new object back and compares it with `checksums`. Does nothing if the destination verifies uploads.
     async fn read_back(&self, object: &Object, checksums: &[String]) -> Result<()> {
         if self.sink.verifies_uploads() {
             return Ok(());
@@ -254,8 +254,9 @@ impl Copier {
         for (range, checksum) in parts(object.size).zip(checksums) {
             let _memory = self.budget.take(range.end - range.start).await;
             if sha256(&self.sink.read(&copy, range).await?) != *checksum {
-                let damaged = format!("copy {}: the new object has another checksum than the source", object.name);
-                self.sink.remove_damaged(&object.name).await.map_err(|error| error.during(&damaged))?;
+                let name = &object.name;
+                let damaged = format!("cannot copy {name}: the checksums of source and copy differ");
+                self.sink.remove_damaged(name).await.map_err(|error| error.about(&damaged))?;
                 return Err(Error::transient(damaged));
             }
         }
@@ -265,21 +266,21 @@ impl Copier {
 
 /// Returns the ranges of the parts of an object of `size` bytes.
 fn parts(size: u64) -> impl Iterator<Item = Range<u64>> {
-    let part = PART.max(size.div_ceil(PARTS));
+    let part = PART_SIZE.max(size.div_ceil(MAX_PARTS));
     (0..size.div_ceil(part)).map(move |index| index * part..size.min((index + 1).saturating_mul(part)))
 }
 
 /// Returns how many requests the copy of an object of `size` bytes sends to both sides together.
 pub fn requests(size: u64) -> u64 {
-    if size <= PART { 2 } else { 2 * parts(size).count() as u64 + 3 }
+    if size <= PART_SIZE { 2 } else { 2 * parts(size).count() as u64 + 3 }
 }
 
 fn sha256(bytes: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, bytes))
 }
 
-/// Appends a line to the record of an upload. After an error, such as a full disk, removes the record: the lines after
-/// a missing one would name the wrong parts.
+/// Appends a line to `record`, the file that records an upload. After an error, such as a full disk, removes the file.
+/// Only the line number identifies a part, so a missing line would shift all later parts.
 fn append(record: &Path, line: &impl Serialize) {
     let line = serde_json::to_string(line).expect("a record is plain data") + "\n";
     let file = std::fs::OpenOptions::new().append(true).create(true).mode(0o600).open(record);
@@ -295,9 +296,10 @@ mod tests {
     #[test]
     fn parts_cover_an_object_and_are_at_most_ten_thousand() {
         assert_eq!(parts(0).count(), 0);
-        assert_eq!(parts(2 * PART + 1).collect::<Vec<_>>(), [0..PART, PART..2 * PART, 2 * PART..2 * PART + 1]);
-        for size in [PART * PARTS, PART * PARTS + 1, 5 << 40, u64::MAX] {
-            assert!(parts(size).count() as u64 <= PARTS);
+        let part = PART_SIZE;
+        assert_eq!(parts(2 * part + 1).collect::<Vec<_>>(), [0..part, part..2 * part, 2 * part..2 * part + 1]);
+        for size in [PART_SIZE * MAX_PARTS, PART_SIZE * MAX_PARTS + 1, 5 << 40, u64::MAX] {
+            assert!(parts(size).count() as u64 <= MAX_PARTS);
             assert_eq!(parts(size).last().unwrap().end, size);
         }
     }

@@ -5,14 +5,13 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// LIMIT: how long a wait lasts before it is logged. In the first minute, the log line repeats at this interval.
-const QUIET: Duration = Duration::from_secs(10);
+const LOG_AFTER: Duration = Duration::from_secs(10);
 /// LIMIT: how often the log repeats a wait after the first minute. A wait that lasts a day must not fill the log.
-const LATER: Duration = Duration::from_secs(60);
+const LATE_INTERVAL: Duration = Duration::from_secs(60);
 
 tokio::task_local! {
     /// The stream that the current task works for.
@@ -23,7 +22,8 @@ static WAITS: Mutex<Waits> = Mutex::new(Waits { next: 0, open: BTreeMap::new() }
 
 struct Waits {
     next: u64,
-    /// The open waits by number. In each stream, the newest wait blocks the older ones.
+    /// The waits in progress, by number. A stream's waits are nested, so its newest wait is the cause of the older
+    /// ones.
     open: BTreeMap<u64, Wait>,
 }
 
@@ -33,7 +33,7 @@ struct Wait {
     since: Instant,
     /// How long the wait had lasted when it was last logged.
     logged: Option<Duration>,
-    /// Whether the waiting code writes the log lines itself, because it knows more.
+    /// Whether the waiting code logs this wait itself, with more details.
     caller_logs: bool,
 }
 
@@ -48,12 +48,12 @@ impl Waiting {
         Self::begin(what.into(), false, Instant::now())
     }
 
-    /// Registers a wait like [`Waiting::on`], for a caller that writes the log lines itself.
-    pub fn told(what: impl Into<Cow<'static, str>>) -> Self {
+    /// Registers what the current task waits for, but does not log the wait: the caller does that itself.
+    pub fn logged_by_caller(what: impl Into<Cow<'static, str>>) -> Self {
         Self::begin(what.into(), true, Instant::now())
     }
 
-    /// Registers a wait like [`Waiting::on`] that began earlier, before its reason was known.
+    /// Registers a wait like [`Waiting::on`], but counts its duration from the earlier time `since`.
     pub fn since(since: Instant, what: impl Into<Cow<'static, str>>) -> Self {
         Self::begin(what.into(), false, since)
     }
@@ -68,8 +68,8 @@ impl Waiting {
         Self(number)
     }
 
-    /// Replaces the description of the wait, for a caller that has learned more.
-    pub fn names(&self, what: impl Into<Cow<'static, str>>) {
+    /// Replaces the description of the wait, for example to name the process that holds a lock.
+    pub fn describe(&self, what: impl Into<Cow<'static, str>>) {
         if let Some(wait) = lock().open.get_mut(&self.0) {
             wait.what = what.into();
         }
@@ -101,22 +101,22 @@ pub async fn of_stream<T>(stream: Arc<str>, work: impl Future<Output = T>) -> T 
 pub fn long(stream: &str) -> Option<String> {
     let now = Instant::now();
     let waits = lock();
-    let (_, wait) = last(&waits.open, now).into_iter().find(|(of, _)| of.as_deref() == Some(stream))?;
+    let (_, wait) = newest_long_waits(&waits.open, now).into_iter().find(|(of, _)| of.as_deref() == Some(stream))?;
     let wait = waits.open.get(&wait)?;
     Some(format!("waiting for {} ({} s so far)", wait.what, now.saturating_duration_since(wait.since).as_secs()))
 }
 
 /// Logs long waits. Never returns.
-pub async fn tell() {
+pub async fn log_long_waits() {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        name(Instant::now());
+        log_due_waits(Instant::now());
     }
 }
 
-fn name(now: Instant) {
+fn log_due_waits(now: Instant) {
     let mut waits = lock();
-    for (stream, number) in last(&waits.open, now) {
+    for (stream, number) in newest_long_waits(&waits.open, now) {
         let Some(wait) = waits.open.get_mut(&number) else { continue };
         let lasted = now.saturating_duration_since(wait.since);
         if wait.caller_logs || !is_due(lasted, wait.logged) {
@@ -128,15 +128,15 @@ fn name(now: Instant) {
     }
 }
 
-/// Returns the newest long wait of each stream, which blocks the stream's older waits.
-fn last(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
-    let long = open.iter().filter(|(_, wait)| now.saturating_duration_since(wait.since) >= QUIET);
+/// Returns, for each stream, the number of its newest wait that has lasted at least [`LOG_AFTER`].
+fn newest_long_waits(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
+    let long = open.iter().filter(|(_, wait)| now.saturating_duration_since(wait.since) >= LOG_AFTER);
     long.map(|(number, wait)| (wait.stream.clone(), *number)).collect()
 }
 
 fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
-    let pause = if lasted > LATER { LATER } else { QUIET };
-    lasted >= QUIET && logged.is_none_or(|logged| lasted >= logged + pause)
+    let pause = if lasted > LATE_INTERVAL { LATE_INTERVAL } else { LOG_AFTER };
+    lasted >= LOG_AFTER && logged.is_none_or(|logged| lasted >= logged + pause)
 }
 
 fn lock() -> MutexGuard<'static, Waits> {
@@ -171,7 +171,7 @@ mod tests {
             lock().open.get_mut(&wait.0).unwrap().since -= Duration::from_secs(34);
         }
         assert_eq!(long(&stream).as_deref(), Some("waiting for its lock (34 s so far)"));
-        inner.names("process 7");
+        inner.describe("process 7");
         assert_eq!(long(&stream).as_deref(), Some("waiting for process 7 (34 s so far)"));
         drop(inner);
         assert_eq!(long(&stream).as_deref(), Some("waiting for the source (34 s so far)"));

@@ -35,18 +35,18 @@ impl Environment for Process {
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     use std::io::Read as _;
     let mut text = String::new();
-    let file = std::fs::File::open(path).map_err(|error| plain(&error))?;
+    let file = std::fs::File::open(path).map_err(reason)?;
     if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return Err("it is a directory".into());
     }
-    file.take(MAX_FILE + 1).read_to_string(&mut text).map_err(|error| plain(&error))?;
+    file.take(MAX_FILE + 1).read_to_string(&mut text).map_err(reason)?;
     if text.len() as u64 > MAX_FILE {
         return Err("it is larger than 1 MiB, so it is probably the wrong file".into());
     }
     Ok(text)
 }
 
-fn plain(error: &std::io::Error) -> String {
+fn reason(error: std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "there is no such file".into(),
         std::io::ErrorKind::PermissionDenied => "permission denied".into(),
@@ -56,11 +56,10 @@ fn plain(error: &std::io::Error) -> String {
 }
 
 /// Replaces each `${…}` in a value. An error names the variable or file, but contains no value.
-pub(crate) fn expand(text: &str, outside: &dyn Environment) -> Result<String, String> {
+pub(crate) fn expand(text: &str, environment: &dyn Environment) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find("${") {
-        let (before, reference) = (&rest[..at], &rest[at + 2..]);
+    while let Some((before, reference)) = rest.split_once("${") {
         if let Some(literal) = before.strip_suffix('$') {
             out.push_str(literal);
             out.push_str("${");
@@ -68,19 +67,17 @@ pub(crate) fn expand(text: &str, outside: &dyn Environment) -> Result<String, St
             continue;
         }
         out.push_str(before);
-        let Some(end) = reference.find('}') else {
-            return Err("has `${` without `}`; write `$${` for a plain `${`".into());
-        };
-        out.push_str(&resolve(&reference[..end], outside)?);
-        rest = &reference[end + 1..];
+        let (name, after) = reference.split_once('}').ok_or("has `${` without `}`; write `$${` for a plain `${`")?;
+        out.push_str(&resolve(name, environment)?);
+        rest = after;
     }
     out.push_str(rest);
     Ok(out)
 }
 
-fn resolve(name: &str, outside: &dyn Environment) -> Result<String, String> {
+fn resolve(name: &str, environment: &dyn Environment) -> Result<String, String> {
     if let Some(path) = name.strip_prefix("file:") {
-        let text = outside
+        let text = environment
             .file(Path::new(path))
             .map_err(|why| format!("takes its value from the file {path}, which cannot be read: {why}"))?;
         // Editors and `echo` end a file with a line break, which is not part of the password.
@@ -90,7 +87,7 @@ fn resolve(name: &str, outside: &dyn Environment) -> Result<String, String> {
     if name.is_empty() || !name.chars().all(valid) {
         return Err("has a `${…}` that names neither a variable nor `file:/path`; write `$${` for a plain `${`".into());
     }
-    outside.variable(name).ok_or_else(|| format!("needs the environment variable {name}, which is not set"))
+    environment.variable(name).ok_or_else(|| format!("needs the environment variable {name}, which is not set"))
 }
 
 #[cfg(test)]

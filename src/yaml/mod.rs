@@ -1,5 +1,5 @@
-//! Reads YAML files whose keys are known, and names file, line and key in each error. It never shows a value, because
-//! connection strings contain passwords.
+//! Reads YAML files with a fixed set of keys. Each error names the file, the line and the key. No error shows a value,
+//! because connection strings contain passwords.
 
 pub mod expand;
 pub(crate) mod secret;

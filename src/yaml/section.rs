@@ -12,14 +12,14 @@ use crate::model::Layout;
 use crate::yaml::expand::{self, Environment};
 use crate::yaml::secret::Secret;
 use crate::yaml::tree::{Key, Node, Value, shown};
-use crate::yaml::units;
+use crate::yaml::{units, write};
 
 /// Data that all sections of a file share.
 pub(crate) struct Context<'a> {
     /// The name of the file, for errors.
     pub(crate) file: &'a str,
     /// Looks up the variables and files in `${…}`.
-    pub(crate) outside: &'a dyn Environment,
+    pub(crate) environment: &'a dyn Environment,
     /// Notes for the user that are not errors.
     pub(crate) notes: RefCell<Vec<String>>,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Context<'a> {
 impl Context<'_> {
     /// Returns an error about a line of the file.
     pub(crate) fn error(&self, line: u64, what: impl std::fmt::Display) -> Error {
-        Error::config(format!("read {} line {line}: {what}", self.file))
+        Error::config(format!("cannot read {} line {line}: {what}", self.file))
     }
 
     /// Adds a note about a line of the file.
@@ -87,7 +87,7 @@ impl<'a> Section<'a> {
         self.own(key).or_else(|| self.defaults?.own(key))
     }
 
-    /// Returns the node of a key, like [`Self::node`], but without the defaults.
+    /// Returns the node of a key in this section itself, and marks the key as known. Ignores the defaults.
     pub(crate) fn own(&self, key: &'static str) -> Option<&'a Node> {
         self.requested.borrow_mut().push(key);
         let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
@@ -122,16 +122,31 @@ impl<'a> Section<'a> {
     }
 
     fn expand(&self, key: &str, text: &str) -> Result<String> {
-        expand::expand(text, self.context.outside).map_err(|why| self.wrong(key, why))
+        expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
+    }
+
+    /// Reads the value of `key` with `parse`, which returns `None` for an invalid value. `is_allowed` says which types
+    /// besides text are accepted; such a value is first converted to text. `expected` describes a valid value, for
+    /// errors.
+    fn parsed<T>(
+        &self,
+        key: &'static str,
+        expected: &str,
+        is_allowed: fn(&Value) -> bool,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let Some(node) = self.node(key) else { return Ok(None) };
+        let text = match &node.value {
+            Value::Text(text) => self.expand(key, text)?,
+            value if is_allowed(value) => write::written(value),
+            _ => return Err(self.mistyped(key, expected, node)),
+        };
+        parse(&text).map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
     }
 
     /// Reads a text, and replaces each `${…}` in it.
     pub(crate) fn text(&self, key: &'static str) -> Result<Option<String>> {
-        match self.node(key) {
-            None => Ok(None),
-            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text).map(Some),
-            Some(node) => Err(self.mistyped(key, TEXT, node)),
-        }
+        self.parsed(key, TEXT, |_| false, |text| Some(text.to_owned()))
     }
 
     /// Reads a secret: a text that must never be printed, such as a password.
@@ -167,17 +182,7 @@ impl<'a> Section<'a> {
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as Teleport does.
     pub(crate) fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
-        const EXPECTED: &str = "true or false";
-        match self.node(key) {
-            None => Ok(None),
-            Some(Node { value: Value::Bool(value), .. }) => Ok(Some(*value)),
-            Some(Node { value: Value::Text(text), .. }) => match self.expand(key, text)?.as_str() {
-                "true" => Ok(Some(true)),
-                "false" => Ok(Some(false)),
-                _ => Err(self.wrong(key, format!("must be {EXPECTED}"))),
-            },
-            Some(node) => Err(self.mistyped(key, EXPECTED, node)),
-        }
+        self.parsed(key, "true or false", |value| matches!(value, Value::Bool(_)), |text| text.parse().ok())
     }
 
     /// Reads a whole number from `least` to `most`.
@@ -186,74 +191,48 @@ impl<'a> Section<'a> {
             (i64::MIN, i64::MAX) => "a whole number".to_owned(),
             _ => format!("a whole number from {least} to {most}"),
         };
-        let value = match self.node(key) {
-            None => return Ok(None),
-            Some(Node { value: Value::Int(value), .. }) => Some(*value),
-            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?.trim().parse().ok(),
-            Some(node) => return Err(self.mistyped(key, &expected, node)),
-        };
-        let value = value.and_then(|value| i64::try_from(value).ok()).filter(|value| (least..=most).contains(value));
-        value.map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
+        let parse = |text: &str| text.trim().parse::<i64>().ok().filter(|value| (least..=most).contains(value));
+        self.parsed(key, &expected, |value| matches!(value, Value::Int(_)), parse)
     }
 
     /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
     pub(crate) fn rate(&self, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>> {
         let expected = format!("a number from {least} to {most}");
-        let value = match self.node(key) {
-            None => return Ok(None),
-            Some(Node { value: Value::Int(value), .. }) => Some(*value as f64),
-            Some(Node { value: Value::Float(value), .. }) => Some(*value),
-            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?.trim().parse().ok(),
-            Some(node) => return Err(self.mistyped(key, &expected, node)),
-        };
-        let value = value.filter(|value| (least..=most).contains(value));
-        value
-            .map(|value| Some(Duration::from_secs_f64(1.0 / value)))
-            .ok_or_else(|| self.wrong(key, format!("must be {expected}")))
+        let parse = |text: &str| text.trim().parse::<f64>().ok().filter(|value| (least..=most).contains(value));
+        let rate = self.parsed(key, &expected, |value| matches!(value, Value::Int(_) | Value::Float(_)), parse)?;
+        Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
     }
 
     /// Reads a size in bytes, which must be at least `least`.
     pub(crate) fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
-        let value = match self.node(key) {
-            None => return Ok(None),
-            Some(Node { value: Value::Int(value), .. }) => u64::try_from(*value).ok(),
-            Some(Node { value: Value::Text(text), .. }) => units::size(&self.expand(key, text)?),
-            Some(node) => return Err(self.mistyped(key, units::SIZE, node)),
-        };
-        match value {
-            Some(value) if value >= least => Ok(Some(value)),
-            Some(_) => Err(self.wrong(key, format!("must be at least {}MiB", least >> 20))),
-            None => Err(self.wrong(key, format!("must be {}", units::SIZE))),
+        match self.parsed(key, units::SIZE, |value| matches!(value, Value::Int(_)), units::size)? {
+            Some(size) if size < least => Err(self.wrong(key, format!("must be at least {}MiB", least >> 20))),
+            size => Ok(size),
         }
     }
 
     pub(crate) fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
-        let value = match self.node(key) {
-            None => return Ok(None),
-            Some(Node { value: Value::Text(text), .. }) => units::duration(&self.expand(key, text)?),
-            Some(node) => return Err(self.mistyped(key, units::DURATION, node)),
-        };
-        value.map(Some).ok_or_else(|| self.wrong(key, format!("must be {}", units::DURATION)))
+        self.parsed(key, units::DURATION, |_| false, units::duration)
     }
 
     /// Reads one of the words in `words`, in upper or lower case. Returns the value that `words` gives for the word.
     pub(crate) fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
         let expected = || format!("one of {}", words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", "));
-        let said = match self.node(key) {
+        let given = match self.node(key) {
             None => return Ok(None),
             Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?,
             // YAML reads `on` and `off` as booleans, but `sync: OFF` means the word.
             Some(Node { value: Value::Bool(value), .. }) => if *value { "on" } else { "off" }.to_owned(),
             Some(node) => return Err(self.mistyped(key, &expected(), node)),
         };
-        let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&said));
+        let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&given));
         found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
     }
 
     /// Reads the setting `layout` of a backend that holds no audit events.
     #[cfg_attr(not(any(feature = "etcd", feature = "sqlite")), allow(dead_code, reason = "only these two call it"))]
     pub(crate) fn layout(&self) -> Result<Layout> {
-        let what = "can be `audit` only for dynamodb and postgresql; Teleport stores no audit events in this type";
+        let what = "can be `audit` only for dynamodb and postgresql; Teleport keeps no audit events in this backend";
         let (layout, is_audit) = self.layout_or_audit()?;
         if is_audit { Err(self.wrong("layout", what)) } else { Ok(layout) }
     }
@@ -302,7 +281,7 @@ impl<'a> Section<'a> {
     }
 
     /// Returns whether a key has a value, here or in the defaults. An empty list does not count.
-    pub(crate) fn says(&self, key: &'static str) -> bool {
+    pub(crate) fn has_value(&self, key: &'static str) -> bool {
         match self.node(key).map(|node| &node.value) {
             None => false,
             Some(Value::List(nodes)) => !nodes.is_empty(),
@@ -326,7 +305,7 @@ impl<'a> Section<'a> {
         self.node(key).map(|node| Section::new(self.context, key, node)).transpose()
     }
 
-    /// Accepts keys that Teleport needs and driftless does not, with any value.
+    /// Marks `keys` as known without reading them. Use it for keys that only Teleport needs.
     pub(crate) fn accept(&self, keys: &[&'static str]) {
         for key in keys {
             self.node(key);
@@ -335,9 +314,7 @@ impl<'a> Section<'a> {
 
     /// Fails if the section has a key that no code has requested.
     pub(crate) fn finish(self) -> Result<()> {
-        let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else {
-            return Ok(());
-        };
+        let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else { return Ok(()) };
         let mut known = self.requested.into_inner();
         known.sort_unstable();
         known.dedup();

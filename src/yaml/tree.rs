@@ -29,11 +29,11 @@ pub(crate) struct Key {
     pub(crate) line: u64,
 }
 
-/// Returns the part of a key that is safe to show. It ends before the first character that no known key contains,
-/// because the rest may be a value.
+/// Returns the part of a key that is safe to show: its leading letters, digits, `_`, `-` and `.`. The rest may be a
+/// secret value, as in `password:abc` without a space.
 pub(crate) fn shown(name: &str) -> &str {
-    let is_over = |c: char| !(c.is_alphanumeric() || matches!(c, '_' | '-' | '.'));
-    name.split(is_over).next().unwrap_or_default()
+    let ends_key = |c: char| !(c.is_alphanumeric() || matches!(c, '_' | '-' | '.'));
+    name.split(ends_key).next().unwrap_or_default()
 }
 
 /// A YAML value.
@@ -65,7 +65,7 @@ impl Value {
 impl Node {
     /// Returns whether the value is exactly this text.
     pub(crate) fn is_text(&self, text: &str) -> bool {
-        matches!(&self.value, Value::Text(said) if said == text)
+        matches!(&self.value, Value::Text(value) if value == text)
     }
 
     pub(crate) fn is_zero(&self) -> bool {
@@ -82,7 +82,7 @@ pub(crate) fn parse(file: &str, text: &str) -> Result<Node> {
     };
     serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options).map(Node::from).map_err(|error| {
         let line = error.location().map_or(1, |location| location.line());
-        Error::config(format!("read {file} line {line}: {}", sentence(&error)))
+        Error::config(format!("cannot read {file} line {line}: {}", sentence(&error)))
     })
 }
 

@@ -13,7 +13,8 @@ pub(crate) fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
     format!("{{ {} }}", all.join(", "))
 }
 
-fn written(value: &Value) -> String {
+/// Formats a value on one line.
+pub(super) fn written(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Bool(value) => value.to_string(),

@@ -257,9 +257,12 @@ fn new_labels_and_types_are_created_but_renamed_labels_need_an_operator() {
     let rows = "select * from m order by id";
     assert_eq!(sink.run(rows), "1|low\n2|high");
 
-    source.run("alter type pair add attribute b text");
+    source.run("alter type pair add attribute b text collate \"POSIX\"");
     source.run("insert into pairs values (2, row(2, 'b'))");
     until_alike(&source, &sink, &site, &["select * from pairs order by id"]);
+    let collation =
+        "select attcollation::regcollation from pg_attribute where attrelid = 'pair'::regclass and attnum = 2";
+    assert_eq!(sink.run(collation), "\"POSIX\"");
     source.run("alter type mood rename value 'low' to 'lowest'");
     source.run("insert into m values (3, 'lowest')");
     assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());

@@ -177,7 +177,7 @@ fn wrong_audit_configurations_say_what_to_change() {
     for (src, rest, wanted) in [
         ("type: sqlite, path: /a, layout: audit".to_owned(), "", "can be `audit` only for dynamodb and postgresql"),
         (format!("{pg}, layout: raw, tables: [a.b]"), "", "`layout` must be the same in `src` and `dst`"),
-        (format!("{pg}, layout: audit, tables: [a.b]"), "", "`layout: audit` knows Teleport's tables"),
+        (format!("{pg}, layout: audit, tables: [a.b]"), "", "`layout: audit` has fixed tables"),
         (format!("{pg}, layout: audit"), "exclude: [/a]", "`layout: audit` copies every event"),
     ] {
         let error = parse(&format!("src: {{{src}}}\ndst: {table}\n{rest}")).unwrap_err();

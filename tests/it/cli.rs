@@ -70,7 +70,7 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
         for verb in ["run", "clone", "verify", "status", "check", "drop-slot"] {
             let finished = site.run(verb, &[]);
             assert_eq!(finished.code, Some(2), "{verb}: {}", finished.stderr);
-            let expected = format!("read {config} {said}");
+            let expected = format!("cannot read {config} {said}");
             assert!(sentence(&finished).starts_with(&expected), "{verb}: {}\nexpected {expected}", finished.stderr);
             assert_eq!(finished.stdout, "");
         }
@@ -79,7 +79,7 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
         Command::new(env!("CARGO_BIN_EXE_driftless")).args(["run", "-c", "/nowhere/clone.yaml"]).output().unwrap();
     assert_eq!(missing.status.code(), Some(2));
     let said = String::from_utf8(missing.stderr).unwrap();
-    assert_eq!(said, "driftless: read configuration /nowhere/clone.yaml: there is no such file\n");
+    assert_eq!(said, "driftless: cannot read configuration /nowhere/clone.yaml: there is no such file\n");
 }
 
 #[test]

@@ -144,9 +144,9 @@ fn wrong_filter_rules_name_line_and_key() {
     for (rest, error) in [
         (
             "exclude: [authorities/]\n",
-            "line 3: `exclude` names \"authorities/\", with which no key begins; write \"/auth",
+            "line 3: `exclude` names \"authorities/\", but no key begins like that; write \"/auth",
         ),
-        ("replace:\n- {prefix: tokens/, value: x}\n", "line 4: `replace` names \"tokens/\", with which no key begins"),
+        ("replace:\n- {prefix: tokens/, value: x}\n", "line 4: `replace` names \"tokens/\", but no key begins"),
         ("include: [/a/]\nexclude: [/a/]\n", "line 3: `include` names \"/a/\", and so does `exclude`"),
         ("drop: [presense]\n", "line 3: `drop` names an unknown class; known classes are authorities, tokens,"),
         ("profile: tests\n", "line 3: `profile` must be one of test-cluster"),
@@ -245,7 +245,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
     ] {
         let said = wrong(rest);
         assert!(
-            said.starts_with(&format!("read clone.yaml {error}")),
+            said.starts_with(&format!("cannot read clone.yaml {error}")),
             "{rest}\n  said:     {said}\n  expected: {error}"
         );
         assert!(!said.contains("planted"), "{said}");
@@ -319,7 +319,7 @@ fn endpoints_are_checked_key_by_key() {
         ("src: {type: postgres, conn_string: h, layout: raw, tables: [a.*]}\ndst: {type: postgres, conn_string: i}\n".into(), "line 1: `layout` must be the same in `src` and `dst`"),
     ] {
         let said = parse(&text).unwrap_err();
-        assert!(said.starts_with(&format!("read clone.yaml {error}")), "{text}\n  said:     {said}\n  expected: {error}");
+        assert!(said.starts_with(&format!("cannot read clone.yaml {error}")), "{text}\n  said:     {said}\n  expected: {error}");
         assert!(!said.contains("planted"), "{said}");
     }
 }
@@ -369,24 +369,29 @@ fn several_pipelines_share_the_settings_of_the_process() {
     assert_eq!(config.pipelines.iter().map(|p| p.parallel).collect::<Vec<_>>(), [9, 2]);
     assert_eq!(config.memory, 64 << 20);
     for (top, first, second, error) in [
-        ("", "", "", "read clone.yaml: two pipelines are called `sqlite-to-sqlite`; give each a `name` of its own"),
+        (
+            "",
+            "",
+            "",
+            "cannot read clone.yaml: two pipelines are called `sqlite-to-sqlite`; give each a `name` of its own",
+        ),
         (
             "",
             ", name: a",
             ", name: b, memry: 64MiB",
-            "read clone.yaml line 3: unknown key `memry` in `pipelines`; did you mean `memory`?",
+            "cannot read clone.yaml line 3: unknown key `memry` in `pipelines`; did you mean `memory`?",
         ),
         (
             "memory: 32MiB\n",
             ", name: a",
             ", name: b, memory: 64MiB",
-            "read clone.yaml line 4: `memory` in `pipelines` differs between pipelines, but the process has only one; set it once at the top of the file",
+            "cannot read clone.yaml line 4: `memory` in `pipelines` differs between pipelines, but applies to the whole process; set it once at the top of the file",
         ),
         (
             "paralel: 3\n",
             ", name: a",
             ", name: b",
-            "read clone.yaml line 1: unknown key `paralel`; did you mean `parallel`?",
+            "cannot read clone.yaml line 1: unknown key `paralel`; did you mean `parallel`?",
         ),
     ] {
         assert_eq!(two(top, first, second).unwrap_err(), error);

@@ -66,10 +66,11 @@ impl Rig {
         Arc::new(batch)
     }
 
-    async fn claim(&self, lanes: u16, lane: u16, seen: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
+    async fn claim(&self, lanes: u16, lane: u16, seen_epoch: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
         let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes };
         let owner = Owner("test".into());
-        let claim = Claim { stream: self.stream.clone(), lane, owner, scope, seen, still: None, foreign: false };
+        let claim =
+            Claim { stream: self.stream.clone(), lane, owner, scope, seen_epoch, seen_commit: None, foreign: false };
         let claimed = self.sink.claim(&claim).await?;
         self.sink.prepare(&[self.table().await], false).await?;
         Ok(claimed)
@@ -413,8 +414,8 @@ pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
     assert_eq!(rig.sink_rows().await.len(), 2);
     writer.stage(&Arc::new(changes_of(&[&removal(&rig.table().await, "/a")]))).await.unwrap();
     drop(writer);
-    let seen = rig.record().await.lanes[0].epoch;
-    let (record, _writer) = rig.claim(1, 0, Some(seen)).await.unwrap();
+    let seen_epoch = rig.record().await.lanes[0].epoch;
+    let (record, _writer) = rig.claim(1, 0, Some(seen_epoch)).await.unwrap();
     assert_eq!((record.number, record.checkpoint), (1, at(1)));
     assert_eq!(rig.sink_rows().await.len(), 2, "changes that an earlier writer staged are gone");
 }
@@ -543,11 +544,11 @@ pub async fn each_lane_has_its_own_record(rig: Rig) {
     let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
     first.commit(commit(1, &[&rig.row("/a").await], at(5))).await.unwrap();
     second.commit(commit(1, &[&rig.row("/b").await], at(3))).await.unwrap();
-    let before = rig.record().await.pulse();
-    assert_eq!(rig.record().await.pulse(), before, "without a commit, the pulse stays the same");
+    let before = rig.record().await.activity();
+    assert_eq!(rig.record().await.activity(), before, "without a commit, the activity stays the same");
     second.commit(commit(2, &[], at(4))).await.unwrap();
     let record = rig.record().await;
-    assert_ne!(record.pulse(), before, "a commit changes the pulse");
+    assert_ne!(record.activity(), before, "a commit changes the activity");
     assert_eq!(record.lanes.iter().map(|lane| lane.number).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(record.frontier(), at(4));
     assert_eq!(rig.sink_rows().await.len(), 2);
@@ -563,20 +564,20 @@ pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
     writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
     let before = rig.record().await;
     let (rig, name) = (&rig, &rig.stream);
-    let beat = |epoch| async move {
-        let beat = rig.sink.beat(name, 0, epoch);
-        tokio::time::timeout(Duration::from_secs(10), beat).await.expect("a heartbeat must not block").unwrap();
+    let heartbeat = |epoch| async move {
+        let heartbeat = rig.sink.heartbeat(name, 0, epoch);
+        tokio::time::timeout(Duration::from_secs(10), heartbeat).await.expect("a heartbeat must not block").unwrap();
         rig.record().await
     };
     for other in [0, taken.epoch + 1] {
-        assert_eq!(beat(other).await, before, "epoch {other} does not own the lane");
+        assert_eq!(heartbeat(other).await, before, "epoch {other} does not own the lane");
     }
-    let after = beat(taken.epoch).await;
-    if after.pulse() == before.pulse() {
+    let after = heartbeat(taken.epoch).await;
+    if after.activity() == before.activity() {
         let refused = rig.claim(1, 0, Some(taken.epoch)).await.map(drop).unwrap_err();
         assert_eq!(refused.fault(), Fault::Transient, "{refused}");
     } else {
-        assert_ne!(beat(taken.epoch).await.pulse(), after.pulse(), "each heartbeat changes the pulse");
+        assert_ne!(heartbeat(taken.epoch).await.activity(), after.activity(), "each heartbeat changes the activity");
     }
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     assert_eq!(rig.sink_rows().await, rig.source_rows().await, "the staged changes were committed");
@@ -584,14 +585,14 @@ pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
 
 pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
     let (old, _older) = rig.claim(1, 0, None).await.unwrap();
-    rig.sink.beat(&rig.stream, 0, old.epoch).await.unwrap();
-    let before = rig.record().await.pulse();
+    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
+    let before = rig.record().await.activity();
     let (new, mut writer) = rig.claim(1, 0, Some(old.epoch)).await.unwrap();
-    assert_ne!(rig.record().await.pulse(), before, "a claim changes the pulse");
+    assert_ne!(rig.record().await.activity(), before, "a claim changes the activity");
     let before = rig.record().await;
-    rig.sink.beat(&rig.stream, 0, old.epoch).await.unwrap();
-    rig.sink.beat(&StreamId::new("another"), 0, new.epoch).await.unwrap();
-    rig.sink.beat(&rig.stream, 7, new.epoch).await.unwrap();
+    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
+    rig.sink.heartbeat(&StreamId::new("another"), 0, new.epoch).await.unwrap();
+    rig.sink.heartbeat(&rig.stream, 7, new.epoch).await.unwrap();
     assert_eq!(rig.record().await, before);
     writer.commit(commit(1, &[], at(1))).await.unwrap();
 }
@@ -599,14 +600,15 @@ pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
 pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 };
-    let (owner, seen, still) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
-    let mut claim = Claim { stream: rig.stream.clone(), lane: 0, owner, scope, seen, still, foreign: false };
+    let (owner, seen_epoch, seen_commit) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
+    let mut claim =
+        Claim { stream: rig.stream.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
     assert_eq!(refused.fault(), Fault::Transient, "{refused}");
     assert_eq!(rig.record().await.lanes[0].epoch, taken.epoch);
     writer.commit(commit(2, &[], at(2))).await.expect("the owner can still commit");
-    claim.still = Some(2);
+    claim.seen_commit = Some(2);
     let (record, _) = rig.sink.claim(&claim).await.unwrap();
     assert_eq!((record.epoch, record.number), (taken.epoch + 1, 2));
 }
@@ -656,8 +658,8 @@ pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
             lane: 0,
             owner: Owner("test".into()),
             scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 },
-            seen: None,
-            still: None,
+            seen_epoch: None,
+            seen_commit: None,
             foreign: false,
         };
         let (one, two) = (claim("one"), claim("two"));

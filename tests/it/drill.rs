@@ -32,11 +32,11 @@ fn new_cluster(folder: &Path) -> SqliteDb {
     let mut server = Command::new(teleport());
     server.args(["start", "-c"]).arg(&config).stdout(Stdio::null()).stderr(Stdio::null());
     let mut server = server.spawn().unwrap();
-    let beats = "select count(*) from kv where key like '/authservers/%'";
+    let heartbeats = "select count(*) from kv where key like '/authservers/%'";
     until("the auth server has made a cluster", || {
         assert!(server.try_wait().unwrap().is_none(), "the auth server ended");
         let is_made = path.join("sqlite.db").exists() && !backend.query("pragma table_info(kv)").is_empty();
-        is_made && backend.query(beats) != "0"
+        is_made && backend.query(heartbeats) != "0"
     });
     server.kill().unwrap();
     server.wait().unwrap();

@@ -46,7 +46,7 @@ fn a_password_goes_only_into_a_new_private_file() {
     assert!(std::fs::read_to_string(&file).unwrap().contains(PLANTED));
 
     std::fs::write(&file, "edited").unwrap();
-    assert_refused(&init(folder.path(), &cluster, &options), "write out.yaml: the file exists");
+    assert_refused(&init(folder.path(), &cluster, &options), "cannot write out.yaml: the file exists");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "edited");
 }
 
@@ -55,9 +55,9 @@ fn bad_input_ends_with_one_sentence_and_creates_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let lacks_a_table = "teleport: {storage: {type: dynamodb, region: us-east-1}}";
     for (cluster, options, expected) in [
-        (EKS, "--helm-values none.yaml --to us-west-2", "read none.yaml: there is no such file"),
+        (EKS, "--helm-values none.yaml --to us-west-2", "cannot read none.yaml: there is no such file"),
         (EKS, "--teleport-config in.yaml --to us-west-2", "name it with `--helm-values`"),
-        (EKS, &format!("--helm-values in.yaml --to postgresql://u:{PLANTED}@b/d"), "read `--to`: it must be"),
+        (EKS, &format!("--helm-values in.yaml --to postgresql://u:{PLANTED}@b/d"), "cannot read `--to`: it must be"),
         (EKS, "--helm-values in.yaml --to in.yaml", "the destination is the source itself"),
         (&format!("teleport: \"{PLANTED}\\q\""), "--teleport-config in.yaml --to /mnt", "line 1: not valid YAML"),
         (lacks_a_table, "--teleport-config in.yaml --to us-west-2", "`table_name` is missing in `src`"),

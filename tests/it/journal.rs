@@ -269,7 +269,7 @@ fn a_missing_journal_is_reported_in_one_sentence() {
     asked("does not exist; `run` creates it");
     let yaml = std::fs::read_to_string(captured.site.config()).unwrap();
     std::fs::write(captured.site.config(), yaml.replace("snapshot_every: never", "enabled: false")).unwrap();
-    asked("open the journal of s: it has none");
+    asked("cannot open the journal of s: the pipeline reads its source without a journal");
 }
 
 #[test]

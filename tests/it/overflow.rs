@@ -98,7 +98,7 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
     site.until_caught_up(PATIENCE);
     assert_eq!(setting.journal(), Some(2), "the pipeline has no journal yet");
     let refused = site.run("journal ls", &[]).stderr;
-    assert!(refused.contains("driftless reads its source directly until the destination is far behind"), "{refused}");
+    assert!(refused.contains("reads its source without a journal until the destination is far behind"), "{refused}");
 
     let locked = Locked::new(sink);
     setting.write(40);

@@ -246,7 +246,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         server.psql("postgres", "select pg_switch_wal()");
         server.psql("postgres", "checkpoint");
         let state = slot::inspect(&client, &options.slot()).await.unwrap().unwrap();
-        if state.dead().is_some() {
+        if state.why_unreadable().is_some() {
             break state;
         }
         assert!(Instant::now() < deadline, "{state:?}");
@@ -255,7 +255,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
     let second = pin::pin(&endpoint, &options, &names(&["a"]), false).await.unwrap();
     assert!(second.made_slot && second.at > first.at);
     let state = slot::inspect(&client, &options.slot()).await.unwrap().unwrap();
-    assert!(state.dead().is_none() && state.retained.is_some(), "{state:?}");
+    assert!(state.why_unreadable().is_none() && state.retained.is_some(), "{state:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -91,7 +91,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     for _ in 0..5 {
         let findings = check::source(&options).await;
         for finding in errors(&findings) {
-            let fix = finding.mend.clone();
+            let fix = finding.advice.clone();
             if fix.starts_with("change the table") {
                 server.psql(&database, "alter table b add primary key (id)");
             } else {
@@ -102,7 +102,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     let findings = check::source(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     let sequence = findings.iter().find(|finding| finding.what.starts_with("sequence")).unwrap();
-    server.psql(&database, &sequence.mend.clone());
+    server.psql(&database, &sequence.advice.clone());
     assert!(!has(&check::source(&options).await, Level::Warning, "sequence"));
     server.psql(&database, &format!("drop publication {}", options.publication()));
     server.psql(&database, &format!("drop owned by {role}; drop role {role}"));
@@ -122,13 +122,13 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     assert!(has(&findings, Level::Warning, "triggers and foreign keys will act"), "{findings:?}");
     assert!(has(&findings, Level::Warning, "can appear in its server's log"), "{findings:?}");
     for finding in errors(&findings) {
-        server.psql(&database, &finding.mend.clone().replace("<role>", &role));
+        server.psql(&database, &finding.advice.clone().replace("<role>", &role));
     }
     let version: u32 = server.psql(&database, "show server_version_num").parse().unwrap();
     if version >= 150_000 {
         for finding in findings.iter().filter(|finding| finding.level == Level::Warning) {
-            if finding.mend.starts_with("grant set") {
-                let grant = &finding.mend;
+            if finding.advice.starts_with("grant set") {
+                let grant = &finding.advice;
                 server.psql(&database, grant);
             }
         }
@@ -148,7 +148,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     let acting: Vec<&Finding> = findings.iter().filter(|finding| finding.what.contains("may change them")).collect();
     assert_eq!(acting.len(), 2, "{findings:?}");
     for finding in acting {
-        server.psql(&database, finding.mend.split_once(';').unwrap().0);
+        server.psql(&database, finding.advice.split_once(';').unwrap().0);
     }
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
     assert!(has(&findings, Level::Note, "from acting on replicated rows"), "{findings:?}");
@@ -168,7 +168,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
     let teleport = Options { layout: Layout::Teleport, tables: Vec::new(), ..options.clone() };
     assert!(has(&check::destination(&teleport).await, Level::Warning, "driftless writes items by COPY"));
     let found = findings.iter().find(|finding| finding.what.contains("all replicated rows")).unwrap();
-    server.psql(&database, &found.mend);
+    server.psql(&database, &found.advice);
     let findings = check::destination(&options).await;
     assert!(has(&findings, Level::Note, "shows no parameters"), "{findings:?}");
     server.psql(&database, &format!("drop owned by {role}; drop role {role}"));

@@ -221,7 +221,7 @@ async fn a_remote_server_is_verified_by_default() {
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Refused);
     let said = error.to_string();
-    assert!(said.contains("has no TLS") && said.contains("set sslmode= deliberately"), "{said}");
+    assert!(said.contains("has no TLS") && said.contains("set sslmode explicitly"), "{said}");
     assert!(!connect(&endpoint(&elsewhere(port, "sslmode=prefer"))).await.unwrap().encrypted);
     let chosen = HashMap::from([("PGSSLMODE", "disable".to_owned())]);
     assert!(!connect(&endpoint_in(&elsewhere(port, ""), &chosen).unwrap()).await.unwrap().encrypted);

@@ -36,20 +36,20 @@ fn raw_sink(server: &Pg, database: &str) -> PgSink {
     PgSink::new(&options(server, database, Layout::Raw)).unwrap()
 }
 
-fn claim(lane: u16, lanes: u16, seen: Option<u64>) -> Claim {
+fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
         stream: StreamId::new(STREAM),
         lane,
         owner: Owner("owner".into()),
         scope: Scope { layout: "test".into(), extent: "all".into(), lanes },
-        seen,
-        still: None,
+        seen_epoch,
+        seen_commit: None,
         foreign: false,
     }
 }
 
-async fn claimed(sink: &PgSink, seen: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
-    sink.claim(&claim(0, 1, seen)).await.unwrap()
+async fn claimed(sink: &PgSink, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
+    sink.claim(&claim(0, 1, seen_epoch)).await.unwrap()
 }
 
 /// The shape of a table, read with psql. Bodies are text unless `binary` is set.
@@ -554,7 +554,7 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
     let found = errors().await;
     assert_eq!(found.len(), 2, "{found:?}");
     for finding in found {
-        server.psql(&database, &finding.mend);
+        server.psql(&database, &finding.advice);
     }
     assert_eq!(errors().await, []);
     // The second role may not end the session of the first one, which is still connected.
@@ -594,8 +594,8 @@ async fn a_new_lane_count_starts_at_the_frontier() {
     // The old second lane was not claimed again yet. It must no longer write with the old routing.
     let error = second.commit(commit(2, vec![put(&table, &[Some("1"), Some("stray")])])).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
-    for (lane, seen) in [(1, Some(1)), (2, None)] {
-        let (record, _writer) = sink.claim(&claim(lane, 3, seen)).await.unwrap();
+    for (lane, seen_epoch) in [(1, Some(1)), (2, None)] {
+        let (record, _writer) = sink.claim(&claim(lane, 3, seen_epoch)).await.unwrap();
         assert_eq!(record.checkpoint.get(&partition()), &Position::at("00000001"), "lane {lane}");
     }
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
@@ -1489,10 +1489,10 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     assert_eq!(server.psql(&to, "select to_regclass('c') is null"), "t");
 }
 
-async fn beats(sink: &PgSink, epoch: u64) {
+async fn heartbeats(sink: &PgSink, epoch: u64) {
     let (stream, patience) = (StreamId::new(STREAM), Duration::from_secs(5));
-    let beat = tokio::time::timeout(patience, sink.beat(&stream, 0, epoch));
-    beat.await.expect("a heartbeat must not wait for a lock").unwrap();
+    let heartbeat = tokio::time::timeout(patience, sink.heartbeat(&stream, 0, epoch));
+    heartbeat.await.expect("a heartbeat must not wait for a lock").unwrap();
 }
 
 #[tokio::test]
@@ -1507,19 +1507,19 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
     let locks = "begin; select from driftless.lane for update; select from driftless.stream for update; \
         select pg_advisory_xact_lock(hashtext('driftless'), hashtext('s'))";
     holder.batch_execute(locks).await.unwrap();
-    beats(&sink, 1).await;
+    heartbeats(&sink, 1).await;
     assert_eq!(server.psql(&database, "select epoch, beat from driftless.beat"), "1|1");
     // A heartbeat that never ends.
     holder.batch_execute("rollback; begin; update driftless.beat set beat = 100").await.unwrap();
     let begun = Instant::now();
     let (record, _newer) = claimed(&sink, Some(1)).await;
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
-    assert_eq!((record.epoch, record.beat), (2, 0));
-    beats(&sink, 2).await;
+    assert_eq!((record.epoch, record.heartbeat), (2, 0));
+    heartbeats(&sink, 2).await;
     holder.batch_execute("commit").await.unwrap();
-    beats(&sink, 1).await;
+    heartbeats(&sink, 1).await;
     let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].beat), (2, 1), "heartbeats of an older owner do not count");
+    assert_eq!((known.lanes[0].epoch, known.lanes[0].heartbeat), (2, 1), "heartbeats of an older owner do not count");
     let (_, _newest) = claimed(&sink, Some(2)).await;
     assert_eq!(
         server.psql(&database, "select epoch, beat from driftless.beat"),
@@ -1536,15 +1536,15 @@ async fn records_of_an_earlier_release_are_completed_by_the_next_claim() {
     writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
     server.psql(&database, "drop table driftless.beat");
     let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().expect("the stream is known");
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].beat), (1, 1, 0));
+    assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].heartbeat), (1, 1, 0));
     let stream = StreamId::new(STREAM);
-    assert!(sink.beat(&stream, 0, 1).await.is_err(), "without its table, a heartbeat fails");
+    assert!(sink.heartbeat(&stream, 0, 1).await.is_err(), "without its table, a heartbeat fails");
     writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("b")])])).await.unwrap();
     let (record, mut writer) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 2));
-    beats(&sink, 2).await;
+    heartbeats(&sink, 2).await;
     let known = sink.inspect(&StreamId::new(STREAM)).await.unwrap().unwrap();
-    assert_eq!(known.lanes[0].beat, 1);
+    assert_eq!(known.lanes[0].heartbeat, 1);
     writer.commit(commit(3, vec![put(&table, &[Some("1"), Some("c")])])).await.unwrap();
     assert_eq!(server.psql(&database, "select v from t"), "c");
 }

@@ -166,14 +166,14 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     let pinned = source.repin().await.unwrap();
     assert_eq!(sql("select count(*) from pg_publication_tables where tablename in ('beside', 'theirs')"), "1");
     let tail = source.tail(&pinned, &pool).await.expect("the other tables are streamed");
-    let concern = source.concern().expect("the source reports a concern");
-    let (_, statement) = concern.split_once("run: ").unwrap();
-    assert!(statement.starts_with("alter publication") && statement.contains("theirs"), "{concern}");
+    let problem = source.problem().expect("the source reports a problem");
+    let (_, statement) = problem.split_once("run: ").unwrap();
+    assert!(statement.starts_with("alter publication") && statement.contains("theirs"), "{problem}");
     drop(tail);
     sql(statement);
     let error = source.tail(&pinned, &pool).await.err().expect("the rows of this table were never copied");
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
-    assert!(error.to_string().contains("theirs") && source.concern().is_none(), "{error}");
+    assert!(error.to_string().contains("theirs") && source.problem().is_none(), "{error}");
     let pinned = source.pin().await.unwrap();
     drop(source.tail(&pinned, &pool).await.unwrap());
     // A table that the role owns is added without any report.
@@ -381,8 +381,8 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
     client.batch_execute("begin; insert into t (v) values ('open')").await.unwrap();
     site.sql("create table later (id int primary key)");
     let mut tail = site.source.tail(&pinned, &site.pool).await.expect("the other tables are streamed");
-    let concern = site.source.concern().expect("the source reports a concern");
-    assert!(concern.contains("later") && concern.contains("transactions"), "{concern}");
+    let problem = site.source.problem().expect("the source reports a problem");
+    assert!(problem.contains("later") && problem.contains("transactions"), "{problem}");
     client.batch_execute("commit").await.unwrap();
     let error = ended(tail.as_mut()).await;
     assert!(error.fault() == Fault::PositionLost && error.to_string().contains("later"), "{error}");

@@ -68,7 +68,7 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     sink.run("delete from big where id = 3");
     source.run("update big set small = 1");
     assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("has written to the destination: run `driftless verify --repair`"), "{}", site.log());
+    assert!(site.log().contains("has written to the destination; run `driftless verify --repair`"), "{}", site.log());
     assert_eq!(site.run("run", &[]).code, Some(1), "without a repair, the next start fails, too");
 
     let verdict = site.done("verify", &["--repair"]);

@@ -18,7 +18,7 @@ const SITES: [Site; 12] = [
     Site::Get,
     Site::Inspect,
     Site::Claim,
-    Site::Beat,
+    Site::Heartbeat,
     Site::Stage,
     Site::Commit,
 ];

@@ -134,7 +134,7 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.until("a minute has passed", |run| run.machine.clock.now() >= begun + Duration::from_secs(60));
     let record = run.sink.record(&StreamId::new("simulated")).unwrap();
     assert!(
-        record.lanes[0].number <= number + 1 && record.lanes[0].beat > 10,
+        record.lanes[0].number <= number + 1 && record.lanes[0].heartbeat > 10,
         "the owner must stage all the time: {record:?}"
     );
     assert_eq!(epoch(&run), before, "no process must take over");

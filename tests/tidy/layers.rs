@@ -267,7 +267,7 @@ fn is_pure(path: &str) -> bool {
         "crypt.rs",
         "frame.rs",
         "layout.rs",
-        "place.rs",
+        "recovery_point.rs",
         "offset.rs",
         "position.rs",
         "lineage.rs",
@@ -281,7 +281,7 @@ fn is_pure(path: &str) -> bool {
         || path == "src/audit/conversion.rs"
         || ["src/ledger.rs", "src/objects/layout.rs", "src/commands/objects/schedule.rs"].contains(&path)
         || (path.starts_with("src/commands/init/") && name != "mod.rs")
-        || (path.starts_with("src/filter/") && name != "edge.rs")
+        || (path.starts_with("src/filter/") && name != "wrappers.rs")
         || (path.starts_with("simulator/src/") && !["main.rs", "server.rs"].contains(&name))
         || path.strip_prefix("src/engine/").is_some_and(|name| ENGINE.contains(&name))
         || ((path.starts_with("src/backends/") || path.starts_with("src/journal/"))

@@ -44,16 +44,17 @@ pub trait Lane: Send + Sync + 'static {
     type Positions: Send + Sync + 'static;
 
     /// Computes the positions after `commit` from the positions `before` it.
-    fn after(&self, before: &Self::Positions, commit: &Commit) -> Self::Positions;
+    fn positions_after(&self, before: &Self::Positions, commit: &Commit) -> Self::Positions;
 
     /// Sends a commit in one transaction. `positions` are those after the commit.
     fn send(&self, commit: &Commit, positions: &Self::Positions) -> impl Future<Output = Result<Answer>> + Send;
 
-    /// Reads the lane's record. Never returns [`Answer::Applied`].
-    fn look(&self) -> impl Future<Output = Result<Answer>> + Send;
+    /// Reads the state of the lane from its record, and writes nothing. Never returns [`Answer::Applied`].
+    fn read_state(&self) -> impl Future<Output = Result<Answer>> + Send;
 }
 
-/// Receives whether a commit was applied; `None` until the store has answered. The next commit may wait on it.
+/// A channel that reports whether a commit was applied; `None` until the store has answered. The next commit may wait
+/// for this result.
 type Outcome = watch::Receiver<Option<bool>>;
 
 struct ConditionalWriter<R: Records> {
@@ -71,26 +72,26 @@ struct Shared<R: Records> {
     stream: StreamId,
     /// The number of the lane.
     number: u16,
-    /// The highest commit number that this writer was given.
-    given: AtomicU64,
+    /// The highest commit number that the engine has passed to this writer.
+    highest_commit: AtomicU64,
 }
 
 /// Returns the writer of a lane that was just claimed.
 pub(super) fn start<R: Records>(records: &Arc<R>, claim: &Claim, claimed: Claimed<R::Lane>) -> Box<dyn Writer> {
     let Claimed { record, positions, lane } = claimed;
-    let (stream, given) = (claim.stream.clone(), AtomicU64::new(record.number));
-    let shared = Arc::new(Shared { records: Arc::clone(records), lane, stream, number: claim.lane, given });
+    let (stream, highest_commit) = (claim.stream.clone(), AtomicU64::new(record.number));
+    let shared = Arc::new(Shared { records: Arc::clone(records), lane, stream, number: claim.lane, highest_commit });
     Box::new(ConditionalWriter { shared, after: [(record.number, Arc::new(positions))].into(), last: None })
 }
 
 impl<R: Records> ConditionalWriter<R> {
-    /// Returns the positions after `commit`; `None` if the previous commit is no longer remembered. Then `commit`
-    /// cannot be the lane's next one.
+    /// Computes the lane's positions after `commit` from those of the previous commit. Returns `None` if the writer no
+    /// longer has those, which means that `commit` is not the next one in the lane's order.
     fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as Lane>::Positions>> {
         let at = self.after.iter().position(|(number, _)| number + 1 == commit.number)?;
         self.after.truncate(at + 1);
         let (_, before) = self.after.back()?;
-        let positions = Arc::new(self.shared.lane.after(before, commit));
+        let positions = Arc::new(self.shared.lane.positions_after(before, commit));
         self.after.push_back((commit.number, Arc::clone(&positions)));
         if self.after.len() > MAX_RECENT {
             self.after.pop_front();
@@ -101,12 +102,12 @@ impl<R: Records> ConditionalWriter<R> {
 
 impl<R: Records> Writer for ConditionalWriter<R> {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(async { Err(Error::bug("stage changes: this store cannot leave a transaction open")) })
+        Box::pin(async { Err(Error::bug("cannot stage changes: this store cannot leave a transaction open")) })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
-        // ORDERING: Relaxed: the task that reads `given` is spawned after this.
-        self.shared.given.fetch_max(commit.number, Ordering::Relaxed);
+        // ORDERING: Relaxed: the task that reads `highest_commit` is spawned after this.
+        self.shared.highest_commit.fetch_max(commit.number, Ordering::Relaxed);
         let positions = self.positions(&commit);
         let before = self.last.take().filter(|(number, _)| number + 1 == commit.number).map(|(_, outcome)| outcome);
         let (report, outcome) = watch::channel(None);
@@ -118,14 +119,11 @@ impl<R: Records> Writer for ConditionalWriter<R> {
         task.spawn(async move {
             let result = shared.send_until_done(&commit, positions.as_deref(), before).await;
             report.send_replace(Some(result.is_ok()));
-            result.map_err(|error| {
-                error.during(format!("commit {} on lane {} of stream {}", commit.number, shared.number, shared.stream))
-            })
+            let (number, lane, stream) = (commit.number, shared.number, &shared.stream);
+            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of stream {stream}")))
         });
         Box::pin(async move {
-            let ended = || {
-                Err(Error::transient("write to the destination: the task that sends the commit ended without a result"))
-            };
+            let ended = || Err(Error::transient("cannot send a commit: its task ended without a result"));
             task.join_next().await.and_then(std::result::Result::ok).unwrap_or_else(ended)
         })
     }
@@ -143,7 +141,7 @@ impl<R: Records> Shared<R> {
         loop {
             let answer = match positions {
                 Some(positions) => self.lane.send(commit, positions).await?,
-                None => self.lane.look().await?,
+                None => self.lane.read_state().await?,
             };
             let number = match answer {
                 Answer::Applied => return Ok(()),
@@ -152,9 +150,7 @@ impl<R: Records> Shared<R> {
                 Answer::Gone if self.records.read(&self.stream).await?.is_none() => {
                     return Err(Error::new(Fault::StageLost, "the destination has lost the record of the stream"));
                 }
-                Answer::Gone | Answer::Superseded => {
-                    return Err(Error::fenced("another process has claimed the lane"));
-                }
+                Answer::Gone | Answer::Superseded => return Err(Error::fenced("another process has claimed the lane")),
             };
             // This commit has arrived before the previous one.
             let is_early = number.checked_add(1).is_some_and(|next| next < commit.number);
@@ -165,7 +161,7 @@ impl<R: Records> Shared<R> {
                 return Err(Error::transient("the previous commit was not applied"));
             }
             // ORDERING: Relaxed, see `commit`.
-            return match CommitState::of(number, commit.number, self.given.load(Ordering::Relaxed))? {
+            return match CommitState::of(number, commit.number, self.highest_commit.load(Ordering::Relaxed))? {
                 CommitState::Landed => Ok(()),
                 CommitState::Next => Err(Error::bug("the store refused the lane's next commit")),
             };

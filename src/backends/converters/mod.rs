@@ -9,10 +9,10 @@
 //! - *Revisions* are compared if the sink can hold the source's revision unchanged. Two blank revisions are equal,
 //!   however each backend writes them.
 //! - An expired item counts as absent on either side: driftless never writes it, and deletes the sink's copy. The same
-//!   happens to an item of the source that the sink cannot hold. In etcd, that is an item with an empty value, because
-//!   Teleport could not read it there. In etcd and DynamoDB, it is an item that is too large.
+//!   happens to an item of the source that the sink cannot hold. etcd and DynamoDB cannot hold an item that is too
+//!   large. etcd also cannot hold an item with an empty value, because Teleport could not read it there.
 //!
-//! Filters come first: they have already left out, renamed or masked rows. To look into a backend's bodies, they use
+//! Filters run before the conversion. They leave out, rename or mask rows. To look into a backend's bodies, they use
 //! [`bodies`]. Pure: the caller passes the time.
 
 #[cfg(all(test, feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
@@ -26,13 +26,14 @@ use crate::error::{Error, Result};
 use crate::model::{Backend, Item, Layout, Micros, Row};
 
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
-const CLUSTER: &[u8] = b"/cluster_configuration/name";
+const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
 
-/// LIMIT: bytes. Between two stores of one backend, a body up to this size always fits, and needs no check.
+/// LIMIT: size in bytes up to which a body needs no size check, if source and sink have the same backend. Such a body
+/// always fits.
 const SMALL_BODY: usize = 64 << 10;
 
-/// The year 2191, in nanoseconds since the Unix epoch. An etcd lease lasts for at most 285 years, which shortens later
-/// expiries. If one side is etcd, all expiries after this time count as equal.
+/// The year 2191, in nanoseconds since the Unix epoch. If one side is etcd, all expiries after this time count as
+/// equal. An etcd lease lasts for at most 285 years, so etcd cannot store a more distant expiry unchanged.
 const FAR_FUTURE: i128 = 7_000_000_000_000_000_000;
 
 /// The nil UUID as text, which Teleport shows for a blank revision.
@@ -51,7 +52,7 @@ pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Large
     }
     let raw = to.raw.filter(|_| source == sink).ok_or_else(|| {
         let what = "`layout: raw` needs the same backend on both sides: postgresql, etcd or dynamodb";
-        Error::config(format!("copy from {source} to {sink}: {what}"))
+        Error::config(format!("cannot copy from {source} to {sink}: {what}"))
     })?;
     Ok(raw(largest))
 }
@@ -70,7 +71,7 @@ pub fn bodies(backend: Backend) -> Result<Arc<dyn Bodies>> {
 /// Bug if the backend holds no audit events.
 pub fn events(backend: Backend) -> Result<Arc<dyn Events>> {
     let codec = Registration::of(backend)?.events;
-    codec.ok_or_else(|| Error::bug(format!("read audit events: {backend} holds none")))?()
+    codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
 }
 
 /// Encodes and decodes Teleport's items as one backend stores them.
@@ -110,17 +111,18 @@ pub(crate) trait Codec: Bodies {
         Ok(None)
     }
 
-    /// Returns how many nanoseconds earlier than the source's `row` the sink's row may expire and still count as equal.
-    /// The caller adds [`Codec::slack`]. Above 0 only if the source can extend an expiry without reporting a change.
-    fn behind(&self, _row: Row<'_>) -> Result<i128> {
+    /// Returns by how many nanoseconds the sink's expiry may lag behind that of the source's `row`, in addition to
+    /// [`Codec::slack`]. Above 0 only if the source can extend an expiry without reporting a change.
+    fn expiry_lag(&self, _row: Row<'_>) -> Result<i128> {
         Ok(0)
     }
 
     /// Whether the backend can store `revision` unchanged.
-    fn holds(&self, revision: &[u8]) -> bool;
+    fn holds_revision(&self, revision: &[u8]) -> bool;
 
-    /// Whether each stream from this backend sees only a slice of the keys. Then most streams cannot read the key with
-    /// the cluster's identity, so they use the source's own identity.
+    /// Whether each stream from this backend sees only a slice of the keys, such as one partition of a topic. Only one
+    /// slice has the key with the Teleport cluster's id. So such a stream identifies its source by the store's id
+    /// instead.
     fn is_sliced(&self) -> bool {
         false
     }
@@ -162,17 +164,17 @@ impl Converter for Items {
         if self.same_backend {
             return self.source.same(source, sink);
         }
-        let behind = self.source.behind(source)?;
+        let lag = self.source.expiry_lag(source)?;
         let (mut source, mut sink) = (self.source.item(source)?, self.sink.item(sink)?);
         for item in [&mut source, &mut sink] {
             if item.revision == NIL {
                 item.revision.clear();
             }
         }
-        let revision = self.sink.holds(&source.revision);
+        let revision = self.sink.holds_revision(&source.revision);
         let slack = self.source.slack().max(self.sink.slack());
         if let (Some(a), Some(b)) = (source.expires, sink.expires)
-            && ((-slack..=slack + behind).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
+            && ((-slack..=slack + lag).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
         {
             sink.expires = source.expires;
         }
@@ -194,19 +196,19 @@ impl Converter for Items {
     }
 
     fn identity_key(&self) -> Option<&'static [u8]> {
-        (!self.source.is_sliced()).then_some(CLUSTER)
+        (!self.source.is_sliced()).then_some(CLUSTER_NAME_KEY)
     }
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
         let side = if from_sink { &self.sink } else { &self.source };
-        Ok(cluster(&side.item(row)?.value))
+        Ok(cluster_id(&side.item(row)?.value))
     }
 
     fn heartbeats(&self) -> Option<&'static [u8]> {
         Some(AUTH_SERVERS)
     }
 
-    fn heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>> {
+    fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>> {
         let side = if from_sink { &self.sink } else { &self.source };
         Ok(heartbeat(row.key, &side.item(row)?))
     }
@@ -217,16 +219,16 @@ impl Converter for Items {
 fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
     let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
     let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
-    let told = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let declared = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let stored = || item.expires.and_then(|at| Micros::try_from(at / 1_000).ok());
-    let until = told.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
+    let until = declared.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
     let host = resource["spec"]["hostname"].as_str().unwrap_or_default().to_owned();
     Some(Heartbeat { server: server.to_owned(), host, until })
 }
 
 /// Returns the cluster's identifier from `value`, which is Teleport's resource `cluster_name`. A cluster gives itself
 /// this identifier at its first start.
-fn cluster(value: &[u8]) -> Option<String> {
+fn cluster_id(value: &[u8]) -> Option<String> {
     let resource: serde_json::Value = serde_json::from_slice(value).ok()?;
     let id = resource.get("spec")?.get("cluster_id")?.as_str()?;
     (!id.is_empty()).then(|| id.to_owned())

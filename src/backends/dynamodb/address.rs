@@ -1,8 +1,7 @@
-//! Finds the address to which requests go, for messages. Also names the proxy that the environment sets, if there is
-//! one.
+//! Records the address of each request, so that an error can name that address and any proxy in between.
 //!
-//! The client chooses the address for each request, by region, account and settings. So the address is noted when a
-//! request is sent.
+//! The client chooses the address for each request, by region, account and settings. So the address is known only when
+//! a request is sent.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

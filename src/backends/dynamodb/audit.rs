@@ -22,8 +22,9 @@ use uuid::Uuid;
 use super::body::{self, Attributes, Simple};
 use super::item::EXPIRES;
 use super::layout::Keys;
+use super::ledger::{n, s};
 use super::number::seconds;
-use super::shape::{Index, Most, Part, Shape};
+use super::shape::{Index, Part, Shape};
 use super::txn::LARGEST;
 use crate::convert::{Events, LeftOut};
 use crate::error::{Error, Result};
@@ -35,13 +36,14 @@ const KIND: &str = "EventType";
 const CREATED: &str = "CreatedAt";
 const DATE: &str = "CreatedAtDate";
 const FIELDS: &str = "FieldsMap";
-/// The attribute with the event's time and id, if the rest of the item does not give them. Teleport ignores it.
+/// The attribute that holds an event's time and id. It is written only if they cannot be derived from the rest of the
+/// item. Teleport ignores this attribute.
 const ORIGIN: &str = "DriftlessOrigin";
 
 /// Namespace of the hashes in ids and indexes.
 const HASHES: Uuid = Uuid::from_u128(0x4c0e_6b1a_52d7_4e89_a3f4_7d19_c8b2_065e);
-/// The first index that is a hash. All such indexes are below 2^53, so they stay exact in a client that reads numbers
-/// as floats. Teleport's own indexes are far smaller, or are nanoseconds and far larger.
+/// The lowest `EventIndex` that driftless derives from a hash. All such indexes are below 2^53, so they stay exact in a
+/// client that reads numbers as floats. Teleport's own indexes are far smaller, or are nanoseconds and far larger.
 const HASHED: i64 = 1 << 52;
 /// LIMIT: nested levels of maps and lists, set by DynamoDB.
 const DEPTH: u32 = 32;
@@ -64,9 +66,7 @@ impl AuditTable {
             name: "timesearchV2".to_owned(),
             key: vec![(DATE.to_owned(), true), (CREATED.to_owned(), false)],
             projection: "ALL".to_owned(),
-            include: Vec::new(),
-            units: None,
-            most: Most::default(),
+            ..Index::default()
         };
         let shape = Shape {
             hash: part(SESSION, 'S'),
@@ -91,8 +91,8 @@ impl Events for AuditTable {
             return Ok(());
         }
         Err(Error::config(format!(
-            "read audit events: the table's key is {}, but that of Teleport's audit table is {}; set `table_name` to \
-             the table in `audit_events_uri`",
+            "cannot read audit events: the table's key is {}, but that of Teleport's audit table is {}; set \
+             `table_name` to the table in `audit_events_uri`",
             found.key(),
             self.shape.key()
         )))
@@ -134,16 +134,15 @@ impl Events for AuditTable {
         let implied = (time_of(&event.fields, created * SECOND), identify(&partition, index, &event.fields).1);
         let origin = (implied != (event.time, event.id)).then(|| format!("{} {}", event.time, event.id));
         let is_too_long = partition.len() > LONGEST_SESSION;
-        let number = |number: i64| AttributeValue::N(number.to_string());
         let all = [
             (SESSION, Some(AttributeValue::S(partition))),
-            (INDEX, Some(number(index))),
-            (KIND, Some(AttributeValue::S(event.kind.clone()))),
-            (CREATED, Some(number(created))),
+            (INDEX, Some(n(index))),
+            (KIND, Some(s(&event.kind))),
+            (CREATED, Some(n(created))),
             (DATE, Some(AttributeValue::S(date))),
-            ("EventNamespace", Some(AttributeValue::S("default".to_owned()))),
+            ("EventNamespace", Some(s("default"))),
             (FIELDS, Some(fields)),
-            (EXPIRES, event.expires.map(|at| number(at.div_euclid(SECOND)))),
+            (EXPIRES, event.expires.map(|at| n(at.div_euclid(SECOND)))),
             (ORIGIN, origin.map(AttributeValue::S)),
         ];
         let item: Attributes = all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
@@ -164,7 +163,8 @@ fn key_of(session: Option<&str>, id: Uuid) -> (String, i64) {
     session.map_or_else(|| (id.to_string(), 0), |session| (session.to_owned(), index_of(session, id)))
 }
 
-/// Returns the session and the id of the event under a key. For an event outside a session, Teleport makes up a UUID.
+/// Derives an event's session and id from its item's key, `partition` and `index`. If the event has no session,
+/// Teleport uses a made-up UUID as the partition key, and that UUID becomes the id.
 fn identify(partition: &str, index: i64, fields: &Map<String, Value>) -> (Option<String>, Uuid) {
     match Uuid::try_parse(partition) {
         Ok(id) if index == 0 && Event::sid(fields) != Some(partition) && id.to_string() == partition => (None, id),
@@ -172,7 +172,7 @@ fn identify(partition: &str, index: i64, fields: &Map<String, Value>) -> (Option
     }
 }
 
-/// Returns the id of the event that Teleport wrote under a key: a UUID of version 8 that ends with the index.
+/// Derives an event's id from the key that Teleport gave its item. The id is a version 8 UUID that contains `index`.
 fn id_of(session: &str, index: i64) -> Uuid {
     let index = index.to_be_bytes();
     let mut bytes = Uuid::new_v5(&HASHES, &[&index, session.as_bytes()].concat()).into_bytes();
@@ -183,7 +183,8 @@ fn id_of(session: &str, index: i64) -> Uuid {
     Uuid::from_bytes(bytes)
 }
 
-/// Returns the index of an event in its session: the one that [`id_of`] put into the id, or else a hash of the id.
+/// Returns the `EventIndex` of an event in a session. If [`id_of`] made the id, the id contains the index. Otherwise
+/// the index is a hash of the id.
 fn index_of(session: &str, id: Uuid) -> i64 {
     let last = |id: Uuid| {
         let [.., a, _, b, c, d, e, f, g, h] = id.into_bytes();
@@ -195,7 +196,8 @@ fn index_of(session: &str, id: Uuid) -> i64 {
     HASHED | (last(Uuid::new_v5(&HASHES, &[id.as_bytes(), session.as_bytes()].concat())) & (HASHED - 1))
 }
 
-/// Returns the time of an event. `created` has only whole seconds, and the field `time` adds the fraction.
+/// Returns the time of an event. `created` is the item's `CreatedAt`, in whole seconds. If the event's own field `time`
+/// lies in the same second, returns that more precise time.
 fn time_of(fields: &Map<String, Value>, created: Micros) -> Micros {
     let time = fields.get("time").and_then(|time| time.as_str()?.parse::<Timestamp>().ok());
     let is_within = |time: &Micros| time.div_euclid(SECOND) == created / SECOND;

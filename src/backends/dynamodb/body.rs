@@ -32,8 +32,8 @@ pub const DEPTH: u32 = 40;
 /// The attributes of an item, by name.
 pub type Attributes = HashMap<String, AttributeValue>;
 
-/// The attributes that DynamoDB itself writes into each item of a global table of version 2017. They are not copied:
-/// the destination's table has its own, or none.
+/// The attributes that DynamoDB itself writes into each item of a global table of version 2017. They are not copied,
+/// because they describe only the source's own replication.
 const OF_REPLICATION: [&str; 3] = ["aws:rep:deleting", "aws:rep:updateregion", "aws:rep:updatetime"];
 
 /// Encodes `attributes` and appends them to `out`. Leaves out the attributes named in `leave`, and those of DynamoDB's
@@ -47,12 +47,12 @@ pub fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Res
 
 /// Decodes what [`encode`] wrote.
 pub fn decode(bytes: &[u8]) -> Result<Attributes> {
-    let mut read = Read::begin(bytes)?;
+    let mut read = Decoder::begin(bytes)?;
     let attributes = read.map(0)?;
     if read.0.is_empty() { Ok(attributes) } else { Err(broken()) }
 }
 
-/// An attribute's value, as [`each`] passes it. Only texts, numbers, bytes and null are read.
+/// An attribute's value, as [`each`] passes it to its callback. Only texts, numbers, bytes and null are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Simple<'a> {
     /// Text.
@@ -69,11 +69,9 @@ pub enum Simple<'a> {
 
 /// Calls `take` with the name and the value of each attribute in a body, in the order of names.
 pub fn each<'a>(bytes: &'a [u8], mut take: impl FnMut(&'a str, Simple<'a>)) -> Result<()> {
-    let mut read = Read::begin(bytes)?;
+    let mut read = Decoder::begin(bytes)?;
     for _ in 0..read.number()? {
-        let name = read.text()?;
-        let value = read.simple(0)?;
-        take(name, value);
+        take(read.text()?, read.simple(0)?);
     }
     if read.0.is_empty() { Ok(()) } else { Err(broken()) }
 }
@@ -90,32 +88,33 @@ fn put_map(mut members: Vec<(&String, &AttributeValue)>, depth: u32, out: &mut V
 
 fn put_value(value: &AttributeValue, depth: u32, out: &mut Vec<u8>) -> Result<()> {
     if depth > DEPTH {
-        return Err(Error::corrupt("read an item: its maps and lists are nested deeper than DynamoDB allows"));
+        return Err(Error::corrupt("cannot read an item: its maps and lists are nested deeper than DynamoDB allows"));
     }
     match value {
-        AttributeValue::S(text) => tagged(b'S', text.as_bytes(), out),
-        AttributeValue::N(text) => tagged(b'N', number(text)?.as_bytes(), out),
-        AttributeValue::B(bytes) => tagged(b'B', bytes.as_ref(), out),
-        AttributeValue::Bool(true) => plain(b't', out),
-        AttributeValue::Bool(false) => plain(b'f', out),
-        AttributeValue::Null(_) => plain(b'0', out),
+        AttributeValue::S(text) => put_tagged(b'S', text.as_bytes(), out)?,
+        AttributeValue::N(text) => put_tagged(b'N', number(text)?.as_bytes(), out)?,
+        AttributeValue::B(bytes) => put_tagged(b'B', bytes.as_ref(), out)?,
+        AttributeValue::Bool(true) => out.push(b't'),
+        AttributeValue::Bool(false) => out.push(b'f'),
+        AttributeValue::Null(_) => out.push(b'0'),
         AttributeValue::M(members) => {
             out.push(b'M');
-            put_map(members.iter().collect(), depth + 1, out)
+            put_map(members.iter().collect(), depth + 1, out)?;
         }
         AttributeValue::L(values) => {
             out.push(b'L');
             put_number(values.len(), out)?;
-            values.iter().try_for_each(|value| put_value(value, depth + 1, out))
+            values.iter().try_for_each(|value| put_value(value, depth + 1, out))?;
         }
-        AttributeValue::Ss(texts) => put_set(b's', texts.iter().map(|text| text.as_bytes().to_vec()).collect(), out),
-        AttributeValue::Bs(all) => put_set(b'b', all.iter().map(|bytes| bytes.as_ref().to_vec()).collect(), out),
+        AttributeValue::Ss(texts) => put_set(b's', texts.iter().map(|text| text.as_bytes().to_vec()).collect(), out)?,
+        AttributeValue::Bs(all) => put_set(b'b', all.iter().map(|bytes| bytes.as_ref().to_vec()).collect(), out)?,
         AttributeValue::Ns(texts) => {
             let numbers = texts.iter().map(|text| number(text).map(String::into_bytes));
-            put_set(b'n', numbers.collect::<Result<_>>()?, out)
+            put_set(b'n', numbers.collect::<Result<_>>()?, out)?;
         }
-        _ => Err(Error::corrupt("read an item: this version of driftless does not know the type of an attribute")),
+        _ => return Err(Error::corrupt("cannot read an item: an attribute has a type that driftless does not know")),
     }
+    Ok(())
 }
 
 fn put_set(tag: u8, mut members: Vec<Vec<u8>>, out: &mut Vec<u8>) -> Result<()> {
@@ -125,12 +124,7 @@ fn put_set(tag: u8, mut members: Vec<Vec<u8>>, out: &mut Vec<u8>) -> Result<()> 
     members.iter().try_for_each(|member| put_bytes(member, out))
 }
 
-fn plain(tag: u8, out: &mut Vec<u8>) -> Result<()> {
-    out.push(tag);
-    Ok(())
-}
-
-fn tagged(tag: u8, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
+fn put_tagged(tag: u8, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     out.push(tag);
     put_bytes(bytes, out)
 }
@@ -142,25 +136,25 @@ fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
 }
 
 fn put_number(number: usize, out: &mut Vec<u8>) -> Result<()> {
-    let number = u32::try_from(number).map_err(|_| Error::corrupt("read an item: it is larger than 4 GiB"))?;
+    let number = u32::try_from(number).map_err(|_| Error::corrupt("cannot read an item: it is larger than 4 GiB"))?;
     out.extend_from_slice(&number.to_le_bytes());
     Ok(())
 }
 
 fn number(text: &str) -> Result<String> {
     // The error does not show the text, because an item's values may be secret.
-    canonical(text).ok_or_else(|| Error::corrupt("read an item: one of its numbers is not valid"))
+    canonical(text).ok_or_else(|| Error::corrupt("cannot read an item: one of its numbers is not valid"))
 }
 
-/// A decoder. It holds the bytes that it has not decoded yet.
-struct Read<'a>(&'a [u8]);
+/// Decodes a body. Holds the bytes that are not decoded yet.
+struct Decoder<'a>(&'a [u8]);
 
-impl<'a> Read<'a> {
+impl<'a> Decoder<'a> {
     fn begin(bytes: &'a [u8]) -> Result<Self> {
         match bytes.split_first() {
             Some((&VERSION, rest)) => Ok(Self(rest)),
             Some((version, _)) => Err(Error::corrupt(format!(
-                "read a stored DynamoDB item: this version of driftless does not know its format {version}"
+                "cannot read a stored DynamoDB item: this version of driftless does not know its format {version}"
             ))),
             None => Err(broken()),
         }
@@ -281,7 +275,7 @@ fn size_of(value: &AttributeValue) -> usize {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read a stored DynamoDB item: it is truncated or damaged")
+    Error::corrupt("cannot read a stored DynamoDB item: it is truncated or damaged")
 }
 
 #[cfg(test)]

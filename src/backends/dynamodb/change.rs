@@ -12,6 +12,7 @@ use super::txn::incomplete;
 use crate::error::Result;
 
 /// An update of one item: the attributes that it sets, and the conditions under which it applies.
+#[derive(Default)]
 pub struct Change {
     key: Attributes,
     names: BTreeMap<String, String>,
@@ -23,8 +24,7 @@ pub struct Change {
 impl Change {
     /// Begins a change of the item with this `key`.
     pub fn of(key: Attributes) -> Self {
-        let (names, values) = (BTreeMap::new(), Attributes::new());
-        Self { key, names, values, sets: Vec::new(), conditions: Vec::new() }
+        Self { key, ..Self::default() }
     }
 
     fn name(&mut self, name: &str) -> String {

@@ -6,42 +6,43 @@
 //! name is the same. The claim then replaces all lanes by a new set, a new *division*. The new lanes start at the old
 //! frontier, with a mark that says that the table lacks the earlier data.
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
-use aws_sdk_dynamodb::types::{CancellationReason, Delete, TransactWriteItem};
+use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
 
 use super::change::Change;
 use super::connect::{Access, is_transient};
-use super::fault::{Cause, cause, of_cause, of_code};
+use super::fault::{Cause, cause, of_cause, of_reason};
 use super::inspect;
 use super::ledger::{self, Own, SLOTS, Stream, n, s};
 use super::txn::{self, incomplete};
 use super::writer::DynamoLane;
-use crate::backends::conditional::{Claimed, Known};
+use crate::backends::conditional::{Claimed, StoredStream};
 use crate::error::{Error, Result};
 use crate::ledger::Takeover;
 use crate::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
-/// data table. `holder` is a removed stream that still has the table's reservation, if there is one.
+/// data table. If a removed stream still has the table reserved, `holder` is its name.
 pub async fn claim(
     access: &Access,
     claim: &Claim,
     takeover: &Takeover,
-    mut known: Option<Known<Own>>,
+    mut stored: Option<StoredStream<Own>>,
     table_id: String,
     holder: Option<String>,
 ) -> Result<Option<Claimed<DynamoLane>>> {
-    let division = match &known {
-        Some(known) if !takeover.divides => known.own.division.clone(),
+    let division = match &stored {
+        Some(stored) if !takeover.divides => stored.own.division.clone(),
         // The name is random, so that no later division uses it again.
         _ => uuid::Uuid::new_v4().simple().to_string()[..12].to_owned(),
     };
     let mut actions = Vec::new();
-    if let Some(known) = known.as_mut().filter(|_| takeover.divides) {
-        inspect::reread_lanes(access, &claim.stream, known).await?;
-        actions = divide(access, claim, known, &division, &table_id)?;
+    if let Some(stored) = stored.as_mut().filter(|_| takeover.divides) {
+        inspect::reread_lanes(access, &claim.stream, stored).await?;
+        actions = divide(access, claim, stored, &division, &table_id)?;
     }
-    let version = known.as_ref().map_or(0, |known| known.own.version) + 1;
+    let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
     let stream = Stream::after(claim, takeover, (access.table(), table_id), &division, version);
     actions.push(main_record(access, claim, &stream)?);
     actions.push(lane_record(access, claim, takeover, &division)?);
@@ -53,9 +54,9 @@ pub async fn claim(
     }
     let (lane, base) = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.epoch);
-    let lane = lane.ok_or_else(|| Error::fenced(format!("{claim}: another process has claimed it")))?;
-    if let Some(Known { own, .. }) = known {
-        // Old records that cannot be deleted do no harm: no later division uses their names.
+    let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed it")))?;
+    if let Some(StoredStream { own, .. }) = stored {
+        // Ignore a failure. Old records do no harm, because their names are never used again.
         let old = if takeover.divides { &own.records[..] } else { &[] };
         remove(access, &claim.stream, own.leftovers.iter().chain(old)).await.unwrap_or_default();
     }
@@ -90,7 +91,7 @@ fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &s
         }
         Some(found) => {
             lane.require("Epoch", n(found.epoch));
-            if claim.still.is_some() {
+            if claim.seen_commit.is_some() {
                 lane.require("Number", n(found.number));
             }
         }
@@ -103,17 +104,17 @@ fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &s
 fn divide(
     access: &Access,
     claim: &Claim,
-    known: &Known<Own>,
+    stored: &StoredStream<Own>,
     next: &str,
     table_id: &str,
 ) -> Result<Vec<TransactWriteItem>> {
     let (ours, stream) = (&access.options().checkpoints, claim.stream.as_str());
-    let mut frontier = known.record.frontier();
+    let mut frontier = stored.record.frontier();
     // If the stream has no positions yet, the new table lacks nothing.
-    if known.own.lacks(table_id) && !frontier.is_empty() {
+    if stored.own.is_other_table(table_id) && !frontier.is_empty() {
         frontier.advance(&StreamMark::Replaced.id(), &Position::End);
     }
-    let mut actions = end_lanes(access, &claim.stream, known, true)?;
+    let mut actions = end_lanes(access, &claim.stream, stored, true)?;
     for slot in 0..SLOTS {
         let inside = ledger::slot(&frontier, slot);
         if !inside.is_empty() {
@@ -123,26 +124,26 @@ fn divide(
     Ok(actions)
 }
 
-/// Builds the actions that delete the record of each claimed lane, on condition that its epoch is unchanged. If `still`
-/// is set, its commit number must be unchanged, too.
-fn end_lanes(access: &Access, stream: &StreamId, known: &Known<Own>, still: bool) -> Result<Vec<TransactWriteItem>> {
-    let claimed = (0..).zip(&known.record.lanes).filter(|(_, lane)| lane.epoch > 0);
+/// Builds the actions that delete the record of each claimed lane, on condition that its epoch is unchanged. If
+/// `must_be_idle` is set, its commit number must be unchanged, too.
+fn end_lanes(
+    access: &Access,
+    stream: &StreamId,
+    stored: &StoredStream<Own>,
+    must_be_idle: bool,
+) -> Result<Vec<TransactWriteItem>> {
+    let claimed = (0..).zip(&stored.record.lanes).filter(|(_, lane)| lane.epoch > 0);
     let end = |(number, lane): (u16, &LaneRecord)| {
-        let record = ledger::lane(&known.own.division, number);
+        let record = ledger::lane(&stored.own.division, number);
         let mut same = vec![("Epoch", n(lane.epoch))];
-        same.extend(still.then(|| ("Number", n(lane.number))));
+        same.extend(must_be_idle.then(|| ("Number", n(lane.number))));
         delete(access, stream.as_str(), &record, &same)
     };
     claimed.map(end).collect()
 }
 
 /// Builds the action that deletes a record, if its attributes have the values in `same`.
-fn delete(
-    access: &Access,
-    stream: &str,
-    record: &str,
-    same: &[(&str, aws_sdk_dynamodb::types::AttributeValue)],
-) -> Result<TransactWriteItem> {
+fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeValue)]) -> Result<TransactWriteItem> {
     let conditions: Vec<_> = same.iter().map(|(name, _)| format!("#{name} = :{name}")).collect();
     let mut delete = Delete::builder()
         .table_name(&access.options().checkpoints)
@@ -156,8 +157,8 @@ fn delete(
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for the pipeline that `stream` belongs to. `holder` is a removed
-/// stream that still has the reservation, if there is one.
+/// Builds the action that reserves the data table for the pipeline that `stream` belongs to. If a removed stream still
+/// has the table reserved, `holder` is its name, and the action may take over that reservation.
 fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let pipeline = Slice::pipeline(stream.as_str());
@@ -166,7 +167,8 @@ fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<T
     held.action(&access.options().checkpoints)
 }
 
-/// Records the id of the data table, if the table was created only after `stream` was claimed.
+/// Writes the data table's `id` into the record of `stream`, unless the record already has one. The id is missing if
+/// the stream was claimed before the table existed.
 pub async fn note_table(access: &Access, stream: &StreamId, id: &str) -> Result<()> {
     let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
@@ -182,8 +184,7 @@ pub async fn note_table(access: &Access, stream: &StreamId, id: &str) -> Result<
 /// the transaction may have been applied.
 async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
     let client = access.client().await?;
-    let answer = client.transact_write_items().set_transact_items(Some(actions)).send().await;
-    match answer {
+    match client.transact_write_items().set_transact_items(Some(actions)).send().await {
         Ok(_) => Ok(true),
         Err(error) if matches!(cause(&error), Cause::Canceled) => {
             let reasons = match error.as_service_error() {
@@ -191,45 +192,31 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
                 _ => &[],
             };
             let fatal = |cause: &Cause| !matches!(cause, Cause::ConditionFailed) && !is_transient(*cause);
-            match reasons.iter().filter_map(cause_of).find(fatal) {
-                Some(cause) => Err(of_cause(attempt, cause)),
-                None => Ok(false),
-            }
+            reasons.iter().filter_map(of_reason).find(fatal).map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
         }
         Err(error) if matches!(cause(&error), Cause::Throttled | Cause::Conflict) => Ok(false),
         Err(error) => Err(access.fault(attempt, &error)),
     }
 }
 
-/// Returns why an action of a canceled transaction failed; `None` if it did not fail.
-fn cause_of(reason: &CancellationReason) -> Option<Cause> {
-    let code = reason.code().filter(|code| *code != "None")?;
-    Some(of_code(code, reason.message().unwrap_or_default()))
-}
-
 async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item = &String>) -> Result<()> {
     for record in records {
-        let key = ledger::key(stream.as_str(), record);
-        access
-            .send("delete old checkpoint records", |client| {
-                let table = &access.options().checkpoints;
-                let request = client.delete_item().table_name(table).set_key(Some(key.clone()));
-                async move { request.send().await }
-            })
-            .await?;
+        let (table, key) = (&access.options().checkpoints, ledger::key(stream.as_str(), record));
+        let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
+        access.send("delete old checkpoint records", delete).await?;
     }
     Ok(())
 }
 
-/// Raises the heartbeat counter of the lane `number`. `known` has the lane's record.
-pub async fn beat(access: &Access, stream: &StreamId, number: u16, known: &Known<Own>) -> Result<()> {
-    let Some(lane) = known.record.lanes.get(usize::from(number)) else { return Ok(()) };
+/// Raises the heartbeat counter of the lane `number`. `stored` has the lane's record.
+pub async fn heartbeat(access: &Access, stream: &StreamId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
+    let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
     let answer = access
         .client()
         .await?
         .update_item()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(ledger::key(stream.as_str(), &ledger::beat(&known.own.division, number))))
+        .set_key(Some(ledger::key(stream.as_str(), &ledger::heartbeat(&stored.own.division, number))))
         .update_expression("SET #epoch = :epoch ADD #count :one")
         // A late heartbeat of an older epoch must not count for a newer epoch.
         .condition_expression("attribute_not_exists(#epoch) OR #epoch <= :epoch")
@@ -246,16 +233,16 @@ pub async fn beat(access: &Access, stream: &StreamId, number: u16, known: &Known
     }
 }
 
-/// Deletes the records of a stream. Returns false if the stream was claimed since `known` was read.
-pub async fn forget(access: &Access, stream: &StreamId, known: &Known<Own>) -> Result<bool> {
-    let mut actions = end_lanes(access, stream, known, false)?;
-    actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(known.own.version))])?);
-    if !known.record.foreign {
+/// Deletes the records of a stream. Returns false if the stream was claimed since `stored` was read.
+pub async fn forget(access: &Access, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+    let mut actions = end_lanes(access, stream, stored, false)?;
+    actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
+    if !stored.record.foreign {
         actions.push(release(access, stream)?);
     }
     let is_gone = write(access, &format!("forget stream {stream}"), actions).await?;
     if is_gone {
-        remove(access, stream, known.own.leftovers.iter().chain(&known.own.records)).await?;
+        remove(access, stream, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
     }
     Ok(is_gone)
 }

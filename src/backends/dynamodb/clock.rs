@@ -14,8 +14,7 @@ pub async fn ahead(access: &Access) -> Result<Option<i64>> {
     let clock = Clock::default();
     // Every response has a `Date` header, even the error for a missing table.
     let answer = access.try_send(|client| {
-        let request = client.describe_table().table_name(access.table()).customize().interceptor(clock.clone());
-        async move { request.send().await }
+        client.describe_table().table_name(access.table()).customize().interceptor(clock.clone()).send()
     });
     drop(answer.await?);
     Ok(clock.second().map(|second| second - local_time()))
@@ -50,8 +49,7 @@ impl Intercept for Clock {
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let date = context.response().headers().get("date");
         let date = date.and_then(|date| DateTime::from_str(date, DateTimeFormat::HttpDate).ok());
-        let second = date.map(|date| date.secs());
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = second;
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = date.map(|date| date.secs());
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! The client's own retries are off. This module decides what to retry and how fast; for a commit, the lane's writer
 //! decides.
 
+use std::fmt::Debug;
 use std::future::Future;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -12,12 +13,12 @@ use aws_config::SdkConfig;
 use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_sdk_dynamodb::Client;
-use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_dynamodb::error::SdkError;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::address::LastAddress;
-use super::fault::{Cause, cause, fault};
+use super::fault::{ApiError, Cause, cause, fault};
 use super::options::Options;
 use super::rate_limit::RateLimit;
 use crate::aws::{Account, endpoint, find, parts};
@@ -27,7 +28,7 @@ use crate::error::{Error, Result};
 /// LIMIT: how long a request may take. The service usually answers within about ten milliseconds, and sends a page of 1
 /// MB within a few hundred.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// LIMIT: how long it may take to connect. That needs a round trip or two.
+/// LIMIT: how long it may take to connect. Connecting needs only a round trip or two.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how many times to send a request that is safe to repeat, before the caller gets the error. If the service
 /// answers each time, that takes about three seconds.
@@ -55,7 +56,8 @@ struct Inner {
     writes: RateLimit,
     /// Write units a second that the table allowed when it was last described; `None` if it has no limit.
     write_units: Mutex<Option<i64>>,
-    /// Set once a request has succeeded. If the service refuses the credentials after that, they are being replaced.
+    /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes a key
+    /// rotation.
     has_succeeded: OnceLock<()>,
     /// When a request first got no answer. `None` if the service has answered since.
     unavailable_since: Mutex<Option<Instant>>,
@@ -116,14 +118,14 @@ impl Access {
     }
 
     /// Returns the region and the credentials. Looks for them on first use.
-    async fn found(&self) -> Result<&SdkConfig> {
+    async fn sdk_config(&self) -> Result<&SdkConfig> {
         // Boxed, because the future that finds credentials is large.
         self.0.found.get_or_try_init(|| Box::pin(async { find(&account(self.options())).await })).await
     }
 
     /// Returns the region that requests go to.
     pub async fn region(&self) -> Result<String> {
-        Ok(self.found().await?.region().map(ToString::to_string).unwrap_or_default())
+        Ok(self.sdk_config().await?.region().map(ToString::to_string).unwrap_or_default())
     }
 
     /// Appends table, region and address to `attempt`, for an error message.
@@ -131,7 +133,8 @@ impl Access {
         self.named(attempt, &self.0.address)
     }
 
-    /// Works like [`Access::at`] for requests to the table's stream, which may have an address of its own.
+    /// Appends table, region and the address of the table's stream to `attempt`, for an error message. The stream's
+    /// address may differ from the table's.
     pub fn at_stream(&self, attempt: &str) -> String {
         self.named(attempt, &self.0.stream_address)
     }
@@ -139,35 +142,27 @@ impl Access {
     fn named(&self, attempt: &str, address: &LastAddress) -> String {
         let table = Some(self.table()).filter(|table| !attempt.contains(table)).map(|table| format!("table {table}"));
         let region = self.0.found.get().and_then(SdkConfig::region).map(|region| format!("region {region}"));
-        let place: Vec<String> = [table, region, address.name()].into_iter().flatten().collect();
-        if place.is_empty() { attempt.to_owned() } else { format!("{attempt} ({})", place.join(", ")) }
+        let location: Vec<String> = [table, region, address.name()].into_iter().flatten().collect();
+        if location.is_empty() { attempt.to_owned() } else { format!("{attempt} ({})", location.join(", ")) }
     }
 
     /// Translates an error of the AWS client. `attempt` says what was being done.
-    pub fn fault<E>(&self, attempt: &str, error: &SdkError<E>) -> Error
-    where
-        E: ProvideErrorMetadata + std::error::Error + 'static,
-    {
+    pub fn fault<E: ApiError>(&self, attempt: &str, error: &SdkError<E>) -> Error {
         self.translate(&self.at(attempt), error)
     }
 
-    /// Works like [`Access::fault`], but `at` already names table, region and address. If the service refuses
-    /// credentials that it has accepted before, the error is transient, because the credentials are being replaced.
-    pub fn translate<E, R>(&self, at: &str, error: &SdkError<E, R>) -> Error
-    where
-        SdkError<E, R>: std::error::Error,
-        E: ProvideErrorMetadata + std::error::Error + 'static,
-        R: 'static,
-    {
-        let told = fault(at, error);
+    /// Translates an error of the AWS client. `at` says what was being done, with table, region and address. If the
+    /// service rejects credentials that worked before, the error is transient, because a key rotation is likely.
+    pub fn translate<E: ApiError, R: Debug + 'static>(&self, at: &str, error: &SdkError<E, R>) -> Error {
+        let translated = fault(at, error);
         let is_replaced = cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
-        if is_replaced { Error::transient(told.to_string()) } else { told }
+        if is_replaced { Error::transient(translated.to_string()) } else { translated }
     }
 
     /// Returns the client for the table, and creates it on first use.
     pub async fn client(&self) -> Result<&Client> {
         let make = || async {
-            let (found, options) = (self.found().await?, self.options());
+            let (found, options) = (self.sdk_config().await?, self.options());
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
                 .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
@@ -181,73 +176,69 @@ impl Access {
     /// Returns the client for the table's stream, and creates it on first use.
     pub async fn streams(&self) -> Result<&aws_sdk_dynamodbstreams::Client> {
         let make = || async {
-            let (found, options) = (self.found().await?, self.options());
+            let (found, options) = (self.sdk_config().await?, self.options());
             let mut config = aws_sdk_dynamodbstreams::config::Builder::from(found)
                 .interceptor(self.0.stream_address.clone())
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts());
             let of_table = options.endpoint.as_ref().filter(|url| has_streams(url));
             let named = options.streams_endpoint.as_ref().or(of_table);
-            let place = endpoint(found, &account(options), named, "DynamoDB Streams")?;
+            let address = endpoint(found, &account(options), named, "DynamoDB Streams")?;
             // AWS_ENDPOINT_URL names one address for all services. If that is AWS's own address for tables, it serves
             // no streams, and driftless uses the region's own address for them.
-            let place = place.filter(|url| options.streams_endpoint.is_some() || has_streams(url));
-            if let (None, Some(_)) = (&place, &options.endpoint) {
+            let address = address.filter(|url| options.streams_endpoint.is_some() || has_streams(url));
+            if let (None, Some(_)) = (&address, &options.endpoint) {
                 tracing::info!(
                     table = options.table,
                     "`endpoint` is an AWS address that serves no streams, so driftless reads the stream at the \
                      region's own address; to use another one, set `streams_endpoint`"
                 );
             }
-            config.set_endpoint_url(place);
+            config.set_endpoint_url(address);
             Ok(aws_sdk_dynamodbstreams::Client::from_conf(config.build()))
         };
         self.0.streams.get_or_try_init(make).await
     }
 
     /// Sends a request that is safe to repeat. Retries with backoff after a transient error.
-    pub async fn send<T, E, F>(&self, attempt: &str, request: impl Fn(Client) -> F) -> Result<T>
+    pub async fn send<T, E: ApiError, F>(&self, attempt: &str, request: impl Fn(Client) -> F) -> Result<T>
     where
         F: Future<Output = Answer<T, E>>,
-        E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
         self.try_send(request).await?.map_err(|error| self.fault(attempt, &error))
     }
 
-    /// Works like [`Access::send`], but returns an error of the service untranslated.
-    pub async fn try_send<T, E, F>(&self, request: impl Fn(Client) -> F) -> Result<Answer<T, E>>
+    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`Access::send`], returns
+    /// the AWS client's own error, so that the caller can inspect it.
+    pub async fn try_send<T, E: ApiError, F>(&self, request: impl Fn(Client) -> F) -> Result<Answer<T, E>>
     where
         F: Future<Output = Answer<T, E>>,
-        E: ProvideErrorMetadata + std::error::Error + Send + Sync + 'static,
     {
         let client = self.client().await?;
         let mut backoff = Backoff::new(FIRST, LONGEST);
         for left in (0..TRIES).rev() {
             let asked = Instant::now();
             let answer = request(client.clone()).await;
-            let should_give_up =
-                self.should_give_up(asked, answer.as_ref().is_err_and(|error| cause(error) == Cause::Unavailable));
-            match answer {
-                Err(error) if left > 0 && !should_give_up && is_transient(cause(&error)) => {
-                    if cause(&error) == Cause::Throttled {
-                        self.0.reads.throttled();
-                    }
-                    backoff.wait().await;
-                }
-                answer => {
-                    if answer.is_ok() {
-                        self.0.has_succeeded.get_or_init(|| ());
-                    }
-                    return Ok(answer);
-                }
+            let failure = answer.as_ref().err().map(cause);
+            let should_give_up = self.should_give_up(asked, failure == Some(Cause::Unavailable));
+            if answer.is_ok() {
+                self.0.has_succeeded.get_or_init(|| ());
             }
+            if left == 0 || should_give_up || !failure.is_some_and(is_transient) {
+                return Ok(answer);
+            }
+            if failure == Some(Cause::Throttled) {
+                self.0.reads.throttled();
+            }
+            backoff.wait().await;
         }
-        Err(Error::bug("send a request to DynamoDB: no attempt was made"))
+        Err(Error::bug("cannot send a request to DynamoDB: no attempt was made"))
     }
 
-    /// Whether to stop retrying because the service seems to be down. That is so if the request was sent after an
-    /// earlier failure, and itself took at least [`CONNECT_TIMEOUT`] to fail. `asked` is when it was sent. Without this
-    /// check, a restart during an outage of the source would wait for many timeouts before it applies its journal.
+    /// Whether to stop retrying because the service seems to be down. True if the service was already unavailable at
+    /// `asked`, when the request was sent, and the request took at least [`CONNECT_TIMEOUT`] to fail. Without this
+    /// check, a process that restarts during an outage of the source would wait for many timeouts before it applies its
+    /// journal.
     pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
         let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_unavailable {

@@ -11,8 +11,8 @@ use crate::convert::{Bodies, Converter, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Item, Micros, Row};
 
-/// The write time to assume when checking whether an item fits. No other time takes more bytes.
-const LONG: Micros = 1_999_999_999_000_000;
+/// The timestamp to assume when checking whether an item fits. Its many digits give the item its largest size.
+const LONGEST_TIME: Micros = 1_999_999_999_000_000;
 
 pub(crate) struct Dynamodb;
 
@@ -53,13 +53,13 @@ impl Codec for Dynamodb {
             return Ok(None);
         }
         let mut body = Vec::new();
-        item::from_item(item, LONG, &mut body)?;
+        item::from_item(item, LONGEST_TIME, &mut body)?;
         let fits = units::size(key, &body)?.is_some_and(units::fits);
         Ok((!fits).then_some(LeftOut::TooLarge))
     }
 
-    fn holds(&self, revision: &[u8]) -> bool {
-        item::holds(revision)
+    fn holds_revision(&self, revision: &[u8]) -> bool {
+        item::can_store(revision)
     }
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Raw {
 }
 
 impl Converter for Raw {
-    crate::without!(left_out, identity_key, identity, heartbeats, heartbeat);
+    crate::without!(left_out, identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(if self.expired(row, false, now)? { Verdict::Delete } else { Verdict::AsIs })
@@ -116,5 +116,5 @@ impl Converter for Raw {
 }
 
 pub(super) fn no_patches() -> Error {
-    Error::bug("complete a partial row: a DynamoDB source sends only whole rows")
+    Error::bug("cannot complete a partial row: a DynamoDB source sends only whole rows")
 }

@@ -1,5 +1,5 @@
 //! Creates the tables of a destination: the checkpoint table and the data table. The data table is like the one that
-//! Teleport would create, or like the source's. Never changes a table that another program created.
+//! Teleport would create, or like the source's. This module never changes a table that another program created.
 //!
 //! A table is created in steps, because expiry and backups can be set only once it exists. Before the first step,
 //! driftless writes a marker into the checkpoint table. After the last step, it deletes the marker. After a crash, the
@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{
     AttributeDefinition, BillingMode, GlobalSecondaryIndex, KeySchemaElement, KeyType, LocalSecondaryIndex,
     OnDemandThroughput, PointInTimeRecoverySpecification, Projection, ProjectionType, ProvisionedThroughput,
@@ -18,7 +19,7 @@ use super::connect::Access;
 use super::describe::{self, Described, describe};
 use super::fault::{Cause, cause};
 use super::ledger::{self, RECORD, STREAM};
-use super::shape::{Index, Most, Part, Shape};
+use super::shape::{Index, MaxThroughput, Part, Shape};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 
@@ -37,11 +38,12 @@ fn checkpoint_shape() -> Shape {
 ///
 /// # Errors
 /// Config if the table belongs to another program.
-pub async fn find_own(access: &Access) -> Result<Option<Described>> {
+pub async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>> {
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
-            "use table {name} for checkpoints: another program uses it, with key {}; set another `checkpoint_table`",
+            "cannot use table {name} for checkpoints: another program uses it, with key {}; set another \
+             `checkpoint_table`",
             found.shape.key()
         ))),
         found => Ok(found),
@@ -49,9 +51,9 @@ pub async fn find_own(access: &Access) -> Result<Option<Described>> {
 }
 
 /// Creates the checkpoint table unless it exists.
-pub async fn own(access: &Access) -> Result<()> {
+pub async fn checkpoint_table(access: &Access) -> Result<()> {
     let name = &access.options().checkpoints;
-    match find_own(access).await? {
+    match find_checkpoint_table(access).await? {
         Some(_) => wait(access, name).await.map(drop),
         None => make(access, name, &checkpoint_shape()).await.map(drop),
     }
@@ -61,12 +63,12 @@ pub async fn own(access: &Access) -> Result<()> {
 ///
 /// # Errors
 /// Config if the table has another key than `shape`.
-pub async fn find_data(access: &Access, shape: &Shape) -> Result<Option<Described>> {
+pub async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<Described>> {
     let name = access.table();
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(shape) => Err(Error::config(format!(
-            "write to table {name}: its key is {}, but the source's is {}; set `table_name` to a table that does not \
-             exist yet",
+            "cannot write to table {name}: its key is {}, but the source's is {}; set `table_name` to a table that \
+             does not exist yet",
             found.shape.key(),
             shape.key()
         ))),
@@ -75,10 +77,10 @@ pub async fn find_data(access: &Access, shape: &Shape) -> Result<Option<Describe
 }
 
 /// Creates the data table like `shape` unless it exists, billed as configured. Finishes a table that an earlier process
-/// began to create. Returns the table's id. The checkpoint table must exist, see [`own`].
-pub async fn data(access: &Access, shape: &Shape) -> Result<String> {
+/// began to create. Returns the table's id. The checkpoint table must exist, see [`checkpoint_table`].
+pub async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
-    let table = match find_data(access, shape).await? {
+    let table = match find_data_table(access, shape).await? {
         Some(_) => {
             warn_if_expiry_differs(access, shape).await;
             wait(access, name).await?
@@ -91,8 +93,8 @@ pub async fn data(access: &Access, shape: &Shape) -> Result<String> {
         }
     };
     if is_unfinished(access).await? {
-        enable_expiry(access, name, shape).await?;
-        enable_backups(access, name).await?;
+        enable_expiry(access, shape).await?;
+        enable_backups(access).await?;
         mark_finished(access).await?;
     }
     Ok(table.id)
@@ -111,8 +113,8 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
     if let (Some(source), Some(made), None) = (write(source), write(made), access.options().capacity.write) {
         tracing::info!(
             table,
-            "creating the table with {made} write units a second, where the source has {source}, because driftless \
-             writes in transactions, which take twice as many; to change this, set `write_capacity_units`"
+            "creating the table with {made} write units a second, where the source has {source}; driftless writes \
+             in transactions, which take twice as many units; to choose another number, set `write_capacity_units`"
         );
     }
 }
@@ -121,7 +123,7 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
 /// expiry, because the access policy need not allow that request.
 async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
     let table = access.table();
-    if let Ok(Some(attribute)) = describe::expiry(access, table).await
+    if let Ok(Some(attribute)) = describe::expiry(access).await
         && source.expiry.as_ref() != Some(&attribute)
     {
         tracing::warn!(
@@ -136,31 +138,23 @@ async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &Access) -> Result<()> {
     let (ours, item) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let put = access.send("record that the table is being created", |client| {
-        let request = client.put_item().table_name(ours).set_item(Some(item.clone()));
-        async move { request.send().await }
-    });
-    put.await.map(drop)
+    let put = |client: Client| client.put_item().table_name(ours).set_item(Some(item.clone())).send();
+    access.send("record that the table is being created", put).await.map(drop)
 }
 
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &Access) -> Result<bool> {
     let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let get = access.send("read whether the table was fully created", |client| {
-        let request = client.get_item().table_name(ours).set_key(Some(key.clone())).consistent_read(true);
-        async move { request.send().await }
-    });
-    Ok(get.await?.item.is_some())
+    let get =
+        |client: Client| client.get_item().table_name(ours).set_key(Some(key.clone())).consistent_read(true).send();
+    Ok(access.send("check whether the table was fully created", get).await?.item.is_some())
 }
 
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &Access) -> Result<()> {
     let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let delete = access.send("record that the table is fully created", |client| {
-        let request = client.delete_item().table_name(ours).set_key(Some(key.clone()));
-        async move { request.send().await }
-    });
-    delete.await.map(drop)
+    let delete = |client: Client| client.delete_item().table_name(ours).set_key(Some(key.clone())).send();
+    access.send("record that the table is fully created", delete).await.map(drop)
 }
 
 async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
@@ -172,29 +166,27 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
     let view = shape.stream.as_deref().map(StreamViewType::from);
     let stream = view.map(|view| StreamSpecification::builder().stream_enabled(true).stream_view_type(view).build());
     let stream = stream.transpose().map_err(|_| incomplete())?;
-    let answer = access
-        .try_send(|client| {
-            let request = client
-                .create_table()
-                .table_name(name)
-                .set_attribute_definitions(Some(attributes.clone()))
-                .set_key_schema(Some(key.clone()))
-                .set_global_secondary_indexes(Some(global.clone()).filter(|all| !all.is_empty()))
-                .set_local_secondary_indexes(Some(local.clone()).filter(|all| !all.is_empty()))
-                .billing_mode(billing.clone())
-                .set_provisioned_throughput(units.clone())
-                .set_stream_specification(stream.clone())
-                .set_on_demand_throughput(most(shape.most))
-                .set_deletion_protection_enabled(shape.protected.then_some(true))
-                .set_table_class(shape.infrequent.then_some(TableClass::StandardInfrequentAccess));
-            async move { request.send().await }
-        })
-        .await?;
-    match answer {
-        Ok(_) => {}
-        // Another process has created the table, or the answer to the first try was lost.
-        Err(error) if cause(&error) == Cause::InUse => {}
-        Err(error) => return Err(access.fault(&format!("create table {name}"), &error)),
+    let create = |client: Client| {
+        client
+            .create_table()
+            .table_name(name)
+            .set_attribute_definitions(Some(attributes.clone()))
+            .set_key_schema(Some(key.clone()))
+            .set_global_secondary_indexes(Some(global.clone()).filter(|all| !all.is_empty()))
+            .set_local_secondary_indexes(Some(local.clone()).filter(|all| !all.is_empty()))
+            .billing_mode(billing.clone())
+            .set_provisioned_throughput(units.clone())
+            .set_stream_specification(stream.clone())
+            .set_on_demand_throughput(most(shape.most))
+            .set_deletion_protection_enabled(shape.protected.then_some(true))
+            .set_table_class(shape.infrequent.then_some(TableClass::StandardInfrequentAccess))
+            .send()
+    };
+    // `InUse` means that another process has created the table, or that the answer to the first try was lost.
+    if let Err(error) = access.try_send(create).await?
+        && cause(&error) != Cause::InUse
+    {
+        return Err(access.fault(&format!("create table {name}"), &error));
     }
     wait(access, name).await
 }
@@ -205,29 +197,25 @@ async fn wait(access: &Access, name: &str) -> Result<Described> {
         match describe(access, name).await? {
             Some(found) if found.ready => return Ok(found),
             _ if begun.elapsed() > READY_TIMEOUT => {
-                return Err(Error::transient(format!("create table {name}: it is not ready after ten minutes")));
+                return Err(Error::transient(format!("cannot use table {name}: it is not ready after ten minutes")));
             }
             _ => backoff.wait().await,
         }
     }
 }
 
-async fn enable_expiry(access: &Access, name: &str, shape: &Shape) -> Result<()> {
+async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
     let Some(attribute) = &shape.expiry else { return Ok(()) };
-    let is_set = async || Ok::<_, Error>(describe::expiry(access, name).await?.as_ref() == Some(attribute));
+    let is_set = async || Ok::<_, Error>(describe::expiry(access).await?.as_ref() == Some(attribute));
     // The service refuses to set an expiry that is set already.
     if is_set().await? {
         return Ok(());
     }
-    let wanted = TimeToLiveSpecification::builder().enabled(true).attribute_name(attribute).build();
-    let wanted = wanted.map_err(|_| incomplete())?;
-    let answer = access
-        .try_send(|client| {
-            let request = client.update_time_to_live().table_name(name).time_to_live_specification(wanted.clone());
-            async move { request.send().await }
-        })
-        .await?;
-    match answer {
+    let ttl = TimeToLiveSpecification::builder().enabled(true).attribute_name(attribute).build();
+    let (name, ttl) = (access.table(), ttl.map_err(|_| incomplete())?);
+    let set =
+        |client: Client| client.update_time_to_live().table_name(name).time_to_live_specification(ttl.clone()).send();
+    match access.try_send(set).await? {
         Ok(_) => Ok(()),
         // An earlier try succeeded, but its answer was lost.
         Err(_) if is_set().await? => Ok(()),
@@ -235,28 +223,24 @@ async fn enable_expiry(access: &Access, name: &str, shape: &Shape) -> Result<()>
     }
 }
 
-async fn enable_backups(access: &Access, name: &str) -> Result<()> {
+async fn enable_backups(access: &Access) -> Result<()> {
     if !access.options().recoverable {
         return Ok(());
     }
-    let wanted = PointInTimeRecoverySpecification::builder().point_in_time_recovery_enabled(true).build();
-    let wanted = wanted.map_err(|_| incomplete())?;
-    let attempt = format!("turn on the continuous backups of table {name}");
-    let set = access.send(&attempt, |client| {
-        let request =
-            client.update_continuous_backups().table_name(name).point_in_time_recovery_specification(wanted.clone());
-        async move { request.send().await }
-    });
-    set.await.map(drop)
+    let backups = PointInTimeRecoverySpecification::builder().point_in_time_recovery_enabled(true).build();
+    let (name, backups) = (access.table(), backups.map_err(|_| incomplete())?);
+    let set = |client: Client| {
+        client.update_continuous_backups().table_name(name).point_in_time_recovery_specification(backups.clone()).send()
+    };
+    access.send(&format!("turn on the continuous backups of table {name}"), set).await.map(drop)
 }
 
 fn definitions(shape: &Shape) -> Result<Vec<AttributeDefinition>> {
-    let all = [Some(&shape.hash), shape.range.as_ref()].into_iter().flatten().chain(&shape.others);
     let one = |part: &Part| {
         let kind = ScalarAttributeType::from(part.kind.to_string().as_str());
         AttributeDefinition::builder().attribute_name(&part.name).attribute_type(kind).build().map_err(|_| incomplete())
     };
-    all.map(one).collect()
+    std::iter::once(&shape.hash).chain(&shape.range).chain(&shape.others).map(one).collect()
 }
 
 fn key_of(shape: &Shape) -> Result<Vec<KeySchemaElement>> {
@@ -289,28 +273,22 @@ fn global(index: &Index) -> Result<GlobalSecondaryIndex> {
 
 fn local(index: &Index) -> Result<LocalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
-    LocalSecondaryIndex::builder()
-        .index_name(&index.name)
-        .set_key_schema(Some(key))
-        .projection(projection(index))
-        .build()
-        .map_err(|_| incomplete())
+    let local = LocalSecondaryIndex::builder().index_name(&index.name).set_key_schema(Some(key));
+    local.projection(projection(index)).build().map_err(|_| incomplete())
 }
 
 fn units((read, write): (i64, i64)) -> Result<ProvisionedThroughput> {
-    ProvisionedThroughput::builder()
-        .read_capacity_units(read)
-        .write_capacity_units(write)
-        .build()
-        .map_err(|_| incomplete())
+    let units = ProvisionedThroughput::builder().read_capacity_units(read).write_capacity_units(write);
+    units.build().map_err(|_| incomplete())
 }
 
-/// Returns the throughput limit of a new on-demand table: only the source's limit on reads. The source's limit on
-/// writes would be too low, because transactions take twice as many units: the copy would stay behind forever.
-fn most((read, _): Most) -> Option<OnDemandThroughput> {
+/// Returns the throughput limits of a new on-demand table. It gets the source's read limit, but no write limit.
+/// driftless writes in transactions, which take twice as many units, so under the source's write limit the copy would
+/// never catch up.
+fn most((read, _): MaxThroughput) -> Option<OnDemandThroughput> {
     read.map(|read| OnDemandThroughput::builder().max_read_request_units(read).build())
 }
 
 fn incomplete() -> Error {
-    Error::bug("create a table: its description is incomplete")
+    Error::bug("cannot create a table: its description is incomplete")
 }

@@ -4,7 +4,7 @@
 //! only keys, but costs read units for the whole items. So [`cuts`] treats the keys as a tree of their characters: a
 //! branch holds all keys that begin alike. A branch is *heavy* if it has as many keys as one probe returns, or more.
 //! `cuts` splits heavy branches, level by level, until there are several for each part. If a heavy branch is not split,
-//! `cuts` assumes that it has as many keys as the branches beside it.
+//! `cuts` estimates its size from its siblings that were split.
 
 use std::future::Future;
 
@@ -19,8 +19,8 @@ const BRANCHES: usize = 4;
 /// return one key.
 const REQUESTS: usize = 300;
 
-/// LIMIT: keys that one call of [`cuts`] reads, however many keys there are.
-pub const MOST: usize = REQUESTS / 2 * PROBE_KEYS;
+/// LIMIT: the most keys that one call of [`cuts`] reads, even in a huge table.
+pub const MAX_KEYS: usize = REQUESTS / 2 * PROBE_KEYS;
 
 /// A range of keys that begin with the same characters.
 struct Branch {
@@ -40,7 +40,7 @@ impl Branch {
 
 /// Which keys of a range to return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum KeyQuery {
     /// The first keys of the range, at most this many.
     First(usize),
     /// The last key of the range.
@@ -55,26 +55,26 @@ struct Prober<A> {
 
 impl<A, F> Prober<A>
 where
-    A: Fn(String, String, Wanted) -> F,
+    A: Fn(String, String, KeyQuery) -> F,
     F: Future<Output = Result<Vec<String>>>,
 {
-    async fn ask(&mut self, from: &str, end: &str, wanted: Wanted) -> Result<Vec<String>> {
+    async fn ask(&mut self, from: &str, end: &str, query: KeyQuery) -> Result<Vec<String>> {
         self.left = self.left.saturating_sub(1);
-        (self.ask)(from.to_owned(), end.to_owned(), wanted).await
+        (self.ask)(from.to_owned(), end.to_owned(), query).await
     }
 
     /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order.
     async fn split(&mut self, whole: &Branch) -> Result<Vec<Branch>> {
         let (mut found, mut first) = (Vec::new(), whole.first.clone());
-        let Some(last) = self.ask(&first, &whole.end, Wanted::Last).await?.pop() else { return Ok(found) };
+        let Some(last) = self.ask(&first, &whole.end, KeyQuery::Last).await?.pop() else { return Ok(found) };
         let depth = first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
         loop {
             let next = prefix_end(&first, depth);
             let is_more = next <= last && self.left > 0;
-            let beyond = if is_more { self.ask(&next, &whole.end, Wanted::First(1)).await?.pop() } else { None };
+            let beyond = if is_more { self.ask(&next, &whole.end, KeyQuery::First(1)).await?.pop() } else { None };
             let end = if beyond.is_some() { next } else { whole.end.clone() };
-            let count =
-                if self.left > 0 { self.ask(&first, &end, Wanted::First(PROBE_KEYS)).await?.len() } else { PROBE_KEYS };
+            let probe = KeyQuery::First(PROBE_KEYS);
+            let count = if self.left > 0 { self.ask(&first, &end, probe).await?.len() } else { PROBE_KEYS };
             found.push(Branch { first, end, count, is_split: false });
             let Some(beyond) = beyond else { return Ok(found) };
             first = beyond;
@@ -88,7 +88,7 @@ pub async fn cuts<F>(
     from: &str,
     end: &str,
     parts: usize,
-    ask: impl Fn(String, String, Wanted) -> F,
+    ask: impl Fn(String, String, KeyQuery) -> F,
 ) -> Result<Vec<String>>
 where
     F: Future<Output = Result<Vec<String>>>,
@@ -97,7 +97,7 @@ where
         return Ok(Vec::new());
     }
     let mut prober = Prober { ask, left: REQUESTS };
-    let seen = prober.ask(from, end, Wanted::First(PROBE_KEYS)).await?;
+    let seen = prober.ask(from, end, KeyQuery::First(PROBE_KEYS)).await?;
     let Some(first) = seen.first() else { return Ok(Vec::new()) };
     let mut all = vec![Branch { first: first.clone(), end: end.to_owned(), count: seen.len(), is_split: false }];
     let (mut level, mut families) = (0..1, Vec::new());
@@ -123,13 +123,13 @@ where
     Ok(evenly(all, parts))
 }
 
-/// Returns how many keys `branches` have together. For a heavy branch that was not split, assumes at least the mean
-/// count of the split branches.
+/// Returns how many keys `branches` have together. The count of a heavy branch that was not split is only a lower
+/// bound, so this function first raises it to the mean count of the split branches.
 fn weigh(branches: &mut [Branch]) -> usize {
     let known: Vec<usize> = branches.iter().filter(|branch| branch.is_split).map(|branch| branch.count).collect();
-    let like_others = known.iter().sum::<usize>() / known.len().max(1);
+    let mean = known.iter().sum::<usize>() / known.len().max(1);
     for branch in branches.iter_mut().filter(|branch| !branch.is_split && branch.heavy()) {
-        branch.count = branch.count.max(like_others);
+        branch.count = branch.count.max(mean);
     }
     branches.iter().map(|branch| branch.count).sum()
 }
@@ -146,7 +146,7 @@ fn evenly(branches: Vec<Branch>, parts: usize) -> Vec<String> {
     cuts
 }
 
-/// Returns the end (exclusive) of all keys that share the characters of `key` up to and including index `depth`.
+/// Returns the exclusive upper bound of the keys that begin with the first `depth + 1` characters of `key`.
 fn prefix_end(key: &str, depth: usize) -> String {
     let Some((at, last)) = key.char_indices().nth(depth) else {
         // `key` has no character at `depth`, so the range holds only `key` itself.
@@ -167,11 +167,11 @@ mod tests {
 
     fn cut(keys: &BTreeSet<String>, parts: usize) -> (Vec<usize>, usize) {
         let read = Cell::new(0);
-        let ask = |from: String, end: String, wanted: Wanted| {
+        let ask = |from: String, end: String, query: KeyQuery| {
             let range = keys.range(from..end);
-            let found: Vec<_> = match wanted {
-                Wanted::First(most) => range.take(most).cloned().collect(),
-                Wanted::Last => range.last().cloned().into_iter().collect(),
+            let found: Vec<_> = match query {
+                KeyQuery::First(most) => range.take(most).cloned().collect(),
+                KeyQuery::Last => range.last().cloned().into_iter().collect(),
             };
             read.set(read.get() + found.len());
             async move { Ok(found) }
@@ -196,7 +196,7 @@ mod tests {
             assert_eq!(sizes.len(), parts);
             let most = *sizes.iter().max().unwrap();
             assert!(most <= 3 * 40_300 / parts, "{parts}: {sizes:?}");
-            assert!(read <= MOST + REQUESTS, "{parts}: {read}");
+            assert!(read <= MAX_KEYS + REQUESTS, "{parts}: {read}");
         }
     }
 

@@ -8,7 +8,8 @@ use aws_sdk_dynamodb::types::{
 
 use super::connect::Access;
 use super::fault::{Cause, cause};
-use super::shape::{Index, Most, Part, Shape};
+use super::options::Role;
+use super::shape::{Index, MaxThroughput, Part, Shape};
 use crate::error::{Error, Result};
 
 /// A table, as the service describes it.
@@ -37,15 +38,9 @@ pub struct Described {
 /// Reads the description of the table `name`; `None` if there is no such table.
 pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> {
     let attempt = format!("open table {name}");
-    let answer = access
-        .try_send(|client| {
-            let request = client.describe_table().table_name(name);
-            async move { request.send().await }
-        })
-        .await?;
-    match answer {
+    match access.try_send(|client| client.describe_table().table_name(name).send()).await? {
         Ok(answer) => {
-            let table = answer.table.ok_or_else(|| Error::corrupt(format!("{attempt}: the answer is empty")))?;
+            let table = answer.table.ok_or_else(|| Error::corrupt(format!("cannot {attempt}: the answer is empty")))?;
             let found = read(&table).map_err(|error| error.during(&attempt))?;
             if name == access.table() {
                 // The table's units may have changed since it was last described.
@@ -58,33 +53,40 @@ pub async fn describe(access: &Access, name: &str) -> Result<Option<Described>> 
     }
 }
 
-/// Works like [`describe`], but fails unless the table exists and is ready.
-pub async fn present(access: &Access, name: &str) -> Result<Described> {
+/// Reads the description of the data table. At a source, fails unless the table exists and is ready. At a destination,
+/// returns `None` if the table does not exist.
+pub async fn by_role(access: &Access) -> Result<Option<Described>> {
+    match access.options().role {
+        Role::Source => present(access).await.map(Some),
+        Role::Sink => describe(access, access.table()).await,
+    }
+}
+
+/// Reads the description of the data table. Fails unless the table exists and is ready.
+pub async fn present(access: &Access) -> Result<Described> {
+    let name = access.table();
     match describe(access, name).await? {
         Some(table) if table.ready => Ok(table),
-        Some(_) => Err(Error::transient(format!("open table {name}: it is being created or deleted"))),
+        Some(_) => Err(Error::transient(format!("cannot open table {name}: it is being created or deleted"))),
         // The table may be back soon: a restore from a backup first deletes it.
         None => Err(Error::refused(format!(
-            "{}: it does not exist; check `table_name`, `region` and the account",
+            "cannot {}: it does not exist; check `table_name`, `region` and the account",
             access.at(&format!("open table {name}"))
         ))),
     }
 }
 
-/// Reads which attribute holds the expiry time of the items in the table `name`; `None` if they do not expire.
-pub async fn expiry(access: &Access, name: &str) -> Result<Option<String>> {
-    let answer = access
-        .send(&format!("read the expiry of table {name}"), |client| {
-            let request = client.describe_time_to_live().table_name(name);
-            async move { request.send().await }
-        })
-        .await?;
+/// Reads which attribute holds the expiry time of the data table's items; `None` if they do not expire.
+pub async fn expiry(access: &Access) -> Result<Option<String>> {
+    let attempt = format!("read the expiry setting of table {}", access.table());
+    let answer =
+        access.send(&attempt, |client| client.describe_time_to_live().table_name(access.table()).send()).await?;
     let on = |status: &TimeToLiveStatus| matches!(status, TimeToLiveStatus::Enabled | TimeToLiveStatus::Enabling);
     let found = answer.time_to_live_description;
     Ok(found.filter(|found| found.time_to_live_status().is_some_and(on)).and_then(|found| found.attribute_name))
 }
 
-/// Fails if DynamoDB cannot use the table's KMS key, because waiting does not help then.
+/// Fails if DynamoDB cannot use the table's KMS key. Such a table does not become ready by waiting.
 fn refuse_if_locked(table: &TableDescription) -> Result<()> {
     Err(Error::refused(match table.table_status() {
         Some(TableStatus::InaccessibleEncryptionCredentials) => {
@@ -104,7 +106,7 @@ fn read(table: &TableDescription) -> Result<Described> {
     let attributes = table.attribute_definitions();
     let key = table.key_schema();
     let (hash, range) = (part(key, &KeyType::Hash, attributes), part(key, &KeyType::Range, attributes));
-    let hash = hash.ok_or_else(|| Error::corrupt("DynamoDB does not say what the table's key is"))?;
+    let hash = hash.ok_or_else(|| Error::corrupt("DynamoDB's description of the table has no partition key"))?;
     let named = |part: &Part| part.name == hash.name || range.as_ref().is_some_and(|range| range.name == part.name);
     let others = attributes.iter().map(defined).filter(|part| !named(part)).collect();
     let billing = table.billing_mode_summary().and_then(|billing| billing.billing_mode());
@@ -114,11 +116,10 @@ fn read(table: &TableDescription) -> Result<Described> {
         let units = units.and_then(|(read, write)| read.zip(write)).filter(|(read, write)| *read > 0 && *write > 0);
         units.filter(|_| !on_demand)
     };
-    let global = |index: &GlobalSecondaryIndexDescription| {
-        let mut found = index_of(index.index_name(), index.key_schema(), index.projection());
-        found.units = units_of(index.provisioned_throughput());
-        found.most = most_of(index.on_demand_throughput());
-        found
+    let global = |index: &GlobalSecondaryIndexDescription| Index {
+        units: units_of(index.provisioned_throughput()),
+        most: most_of(index.on_demand_throughput()),
+        ..index_of(index.index_name(), index.key_schema(), index.projection())
     };
     let local =
         |index: &LocalSecondaryIndexDescription| index_of(index.index_name(), index.key_schema(), index.projection());
@@ -155,14 +156,14 @@ fn read(table: &TableDescription) -> Result<Described> {
 }
 
 /// Returns the limits on the read and write units of an on-demand table. The service writes -1 for no limit.
-fn most_of(most: Option<&OnDemandThroughput>) -> Most {
+fn most_of(most: Option<&OnDemandThroughput>) -> MaxThroughput {
     let set = |units: Option<i64>| units.filter(|units| *units > 0);
     most.map(|most| (set(most.max_read_request_units()), set(most.max_write_request_units()))).unwrap_or_default()
 }
 
 /// Returns the ARNs of a table's replicas, `arn:aws:dynamodb:<region>:<account>:table/<name>`. Only the region differs
-/// from the table's own ARN. For a global table of version 2017 there are none, because the service does not list its
-/// replicas here.
+/// from the table's own ARN. Returns no ARNs for a global table of version 2017, because its description does not list
+/// replicas.
 fn replicas(table: &TableDescription) -> Vec<String> {
     let own: Vec<&str> = table.table_arn().unwrap_or_default().splitn(5, ':').collect();
     let [arn, partition, service, _, rest] = own[..] else { return Vec::new() };
@@ -170,8 +171,7 @@ fn replicas(table: &TableDescription) -> Vec<String> {
     regions.map(|region| [arn, partition, service, region, rest].join(":")).collect()
 }
 
-/// Returns an identifier for a table to which the service gives no id, as DynamoDB Local does. It consists of the ARN
-/// and the time of creation.
+/// Builds an id from a table's ARN and creation time, for a server that gives no id, such as DynamoDB Local.
 fn fallback_id(table: &TableDescription) -> String {
     let at = table.creation_date_time().map(|at| at.as_nanos().to_string());
     format!("{} {}", table.table_arn().unwrap_or_default(), at.unwrap_or_default())
@@ -196,8 +196,7 @@ fn index_of(name: Option<&str>, key: &[KeySchemaElement], projection: Option<&Pr
         key: key.iter().map(element).collect(),
         projection: kind.map_or("ALL", |kind| kind.as_str()).to_owned(),
         include: projection.map(|projection| projection.non_key_attributes().to_vec()).unwrap_or_default(),
-        units: None,
-        most: Most::default(),
+        ..Index::default()
     }
 }
 
@@ -246,7 +245,7 @@ mod tests {
     #[test]
     fn protection_and_throughput_limits_are_read() {
         let plain = read(&table().build()).unwrap().shape;
-        assert_eq!((plain.most, plain.protected, plain.kms), (Most::default(), false, false));
+        assert_eq!((plain.most, plain.protected, plain.kms), (MaxThroughput::default(), false, false));
         let most = OnDemandThroughput::builder().max_read_request_units(-1).max_write_request_units(40).build();
         let key = SseDescription::builder().status(SseStatus::Enabled).sse_type(SseType::Kms).build();
         let set = table().on_demand_throughput(most).deletion_protection_enabled(true).sse_description(key);

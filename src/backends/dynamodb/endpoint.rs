@@ -8,19 +8,19 @@ use crate::backends::dynamodb::{
     Access, BACKEND, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units,
 };
 use crate::backends::endpoint::facts::Facts;
-use crate::backends::endpoint::{Endpoint, Extension, Replicas, Side, Wanted};
+use crate::backends::endpoint::{Endpoint, Extension, PipelineOptions, Replicas, Side};
 use crate::error::Result;
 use crate::model::{Finding, Layout, Table};
 use crate::sink::Sink;
 use crate::source::{Fut, Source};
 use crate::store::Store;
 
-pub(super) fn open(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Endpoint {
+pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Endpoint {
     let (role, readers) = match side {
-        Side::Source => (Role::Source, u32::try_from(wanted.readers).unwrap_or(u32::MAX)),
+        Side::Source => (Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX)),
         Side::Sink => (Role::Sink, 1),
     };
-    let (stream, manage_stream) = (wanted.name.to_owned(), wanted.manage.stream);
+    let (stream, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
     let access = Access::new(&Options { stream, role, readers, manage_stream, ..settings.clone() });
     let (source, sink) = match side {
         Side::Source => (Some(Arc::new(DynamoSource::new(&access)) as Arc<dyn Source>), None),
@@ -36,16 +36,16 @@ pub(super) fn open(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Endpo
         followed: store.clone(),
         store,
         place: format!("dynamodb {}{region}", settings.table),
-        extension: Arc::new(Place { access }),
+        extension: Arc::new(TableExtension { access }),
     }
 }
 
 /// Implements [`Extension`] for one table.
-struct Place {
+struct TableExtension {
     access: Access,
 }
 
-impl Place {
+impl TableExtension {
     /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
     /// environment is filled in.
     fn options_in_region(&self) -> Options {
@@ -58,14 +58,11 @@ impl Place {
     }
 }
 
-impl Extension for Place {
-    /// Returns the id that the service gave the table. No other table has it.
+impl Extension for TableExtension {
+    /// Returns the unique id that DynamoDB gave the table.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
-            let found = match self.access.options().role {
-                Role::Source => Some(describe::present(&self.access, self.access.table()).await?),
-                Role::Sink => describe::describe(&self.access, self.access.table()).await?,
-            };
+            let found = describe::by_role(&self.access).await?;
             Ok(found.map(|found| format!("dynamodb {}", found.id)))
         })
     }
@@ -86,10 +83,10 @@ impl Extension for Place {
         Box::pin(async {
             let (access, mut facts) = (&self.access, Facts::default());
             facts.clock_ahead = clock::ahead(access).await?;
-            // Teleport sets the expiry of its own tables, so only that of a raw table is of interest.
+            // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
             if access.options().layout == Layout::Raw && describe::describe(access, access.table()).await?.is_some() {
                 // If an access policy forbids this request, the expiry stays unknown.
-                facts.expiry = describe::expiry(access, access.table()).await.ok();
+                facts.expiry = describe::expiry(access).await.ok();
             }
             Ok(facts)
         })

@@ -1,18 +1,25 @@
-//! Translates errors of DynamoDB, of its client and of the connection into ours.
+//! Translates errors of DynamoDB, of the AWS client and of the connection into [`Error`].
 //!
 //! The service's messages can hold keys and values ("the parameter cannot be converted to a numeric value: …"). So our
 //! errors repeat only two parts of them: who lacks which permission, and the names of an index and of its attribute.
 //! Any other error shows only the call and the code. The client's message about an unreadable answer is left out, too.
-//! Its message about a connection contains no data, so our error shows the innermost cause.
+//! A connection error contains no data, so our error shows its innermost cause.
 
 use std::error::Error as StdError;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_dynamodb::types::CancellationReason;
 
-use crate::aws::fault::{DENIED, answered, because, behind, chain, status};
+use crate::aws::fault::{DENIED, because, chain, describe_response, find_cause, status};
 use crate::error::{Error, Fault, root_cause};
+
+/// The error type of any call of the AWS client.
+pub trait ApiError: ProvideErrorMetadata + StdError + Send + Sync + 'static {}
+
+impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> ApiError for E {}
 
 /// The cause of an error, for callers that react differently to some causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +40,7 @@ pub enum Cause {
     Denied,
     /// The credentials are not valid.
     BadCredentials,
-    /// The credentials have expired; new ones are loaded.
+    /// The credentials have expired. A retry may succeed with new ones.
     Expired,
     /// An item or a request is too large.
     TooLarge,
@@ -54,12 +61,7 @@ pub enum Cause {
 }
 
 /// Returns the cause of an error of the AWS client.
-pub fn cause<E, R>(error: &SdkError<E, R>) -> Cause
-where
-    SdkError<E, R>: StdError,
-    E: ProvideErrorMetadata + 'static,
-    R: 'static,
-{
+pub fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
     match error {
         SdkError::ServiceError(service) => {
             let meta = service.err();
@@ -70,15 +72,21 @@ where
         }
         SdkError::ResponseError(_) => Cause::Unreadable,
         // Credentials were loaded once at startup. If they are missing now, their provider is unavailable.
-        _ if behind::<CredentialsError>(error).is_some() => Cause::Expired,
+        _ if find_cause::<CredentialsError>(error).is_some() => Cause::Expired,
         SdkError::ConstructionFailure(_) => Cause::BadConfig,
         SdkError::DispatchFailure(failure) if failure.is_user() => Cause::BadConfig,
         _ => Cause::Unavailable,
     }
 }
 
+/// Returns why an action of a canceled transaction failed; `None` if the action did not fail.
+pub fn of_reason(reason: &CancellationReason) -> Option<Cause> {
+    let code = reason.code().filter(|code| *code != "None")?;
+    Some(of_code(code, reason.message().unwrap_or_default()))
+}
+
 /// Returns the cause for an error code of the service, or for the code of a reason in a canceled transaction.
-pub fn of_code(code: &str, message: &str) -> Cause {
+fn of_code(code: &str, message: &str) -> Cause {
     match code {
         "ResourceNotFoundException" | "TableNotFoundException" => Cause::Missing,
         "ResourceInUseException" | "TableInUseException" => Cause::InUse,
@@ -136,7 +144,7 @@ pub struct IndexMismatch {
     pub index: String,
     /// The attribute in the key of the index.
     pub attribute: String,
-    /// The type that the attribute must have, `S`, `N` or `B`; `None` if the type is right and the value is empty.
+    /// The type that the index requires: `S`, `N` or `B`. `None` if the index refused an empty value instead.
     pub kind: Option<String>,
 }
 
@@ -161,15 +169,10 @@ impl IndexMismatch {
 }
 
 /// Translates an error of the AWS client. `attempt` says what was being done.
-pub fn fault<E, R>(attempt: &str, error: &SdkError<E, R>) -> Error
-where
-    SdkError<E, R>: StdError,
-    E: ProvideErrorMetadata + 'static,
-    R: 'static,
-{
+pub fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E, R>) -> Error {
     let cause = cause(error);
     let said = match error {
-        SdkError::ServiceError(service) => Some(answered(service.err(), service.raw())),
+        SdkError::ServiceError(service) => Some(describe_response(service.err(), service.raw())),
         SdkError::DispatchFailure(_) | SdkError::TimeoutError(_) if cause == Cause::Unavailable => {
             Some(root_cause(error))
         }
@@ -178,7 +181,7 @@ where
     because(of_cause(attempt, cause), said)
 }
 
-/// Works like [`fault`], for callers that know only the cause.
+/// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
 pub fn of_cause(attempt: &str, cause: Cause) -> Error {
     let (fault, what) = match cause {
         Cause::Missing => (Fault::Refused, "the table does not exist; check `table_name`, `region` and the account"),
@@ -201,9 +204,7 @@ pub fn of_cause(attempt: &str, cause: Cause) -> Error {
         Cause::Limit => {
             (Fault::Transient, "the account has reached its limit of tables, or of simultaneous changes to tables")
         }
-        Cause::BadConfig => {
-            (Fault::Config, "no valid request can be made from the settings; check `region` and `endpoint`")
-        }
+        Cause::BadConfig => (Fault::Config, "the AWS client rejects the settings; check `region` and `endpoint`"),
         Cause::Unavailable => (Fault::Transient, "DynamoDB does not answer or is unavailable"),
         Cause::Unreadable => (
             Fault::Transient,
@@ -212,7 +213,7 @@ pub fn of_cause(attempt: &str, cause: Cause) -> Error {
         Cause::Unsupported => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
         Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
     };
-    Error::new(fault, format!("{attempt}: {what}"))
+    Error::new(fault, format!("cannot {attempt}: {what}"))
 }
 
 /// Returns what the operating system says about a connection, such as refused, reset or no route.

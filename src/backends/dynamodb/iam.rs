@@ -6,8 +6,9 @@ use super::options::{Options, Role};
 use crate::aws::partition;
 use crate::model::Layout;
 
-/// What an auth server does with its table and the table's stream. Source: "DynamoDB backend" in Teleport's reference.
-/// `CreateTable` is left out: with a wrong name or region, the server would create an empty table, and a new cluster.
+/// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
+/// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty
+/// table, and a new cluster.
 const SERVER: [&str; 16] = [
     "BatchWriteItem",
     "ConditionCheckItem",
@@ -38,8 +39,8 @@ pub fn server_policy(options: &Options) -> Value {
     json!({"Version": "2012-10-17", "Statement": allowed})
 }
 
-/// Returns a statement that allows the `actions` on a table, or on another resource below `table/`. It applies to every
-/// account, and to every region if none is configured.
+/// Returns a statement that allows the `actions` on a table, or on another resource below `table/`. The statement
+/// applies to every account. If no region is configured, it applies to every region, too.
 fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
     let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();

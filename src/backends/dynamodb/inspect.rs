@@ -4,6 +4,7 @@
 //! lane's epoch, which fences off all older commits. Then it reads the lane's own item and the positions in one
 //! transaction.
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
 use tokio::time::sleep;
 
@@ -13,7 +14,7 @@ use super::create;
 use super::fault::{Cause, cause};
 use super::ledger::{self, Lane, Own, SLOTS, Slots, Stream, s};
 use super::txn::incomplete;
-use crate::backends::conditional::{Known, Neighbours};
+use crate::backends::conditional::{Neighbours, StoredStream};
 use crate::backoff::jitter;
 use crate::error::Result;
 use crate::model::StreamId;
@@ -22,24 +23,22 @@ use crate::model::StreamId;
 const TRIES: u32 = 30;
 
 /// Reads everything that is stored about `stream`; `None` if there is nothing.
-pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<Known<Own>>> {
+pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
     let attempt = format!("read the record of stream {stream}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
-        let answer = access
-            .try_send(|client| {
-                let request = client
-                    .query()
-                    .table_name(&access.options().checkpoints)
-                    .consistent_read(true)
-                    .key_condition_expression("#stream = :stream")
-                    .expression_attribute_names("#stream", ledger::STREAM)
-                    .expression_attribute_values(":stream", s(stream.as_str()))
-                    .set_exclusive_start_key(start.clone());
-                async move { request.send().await }
-            })
-            .await?;
-        let answer = match answer {
+        let query = |client: Client| {
+            client
+                .query()
+                .table_name(&access.options().checkpoints)
+                .consistent_read(true)
+                .key_condition_expression("#stream = :stream")
+                .expression_attribute_names("#stream", ledger::STREAM)
+                .expression_attribute_values(":stream", s(stream.as_str()))
+                .set_exclusive_start_key(start.clone())
+                .send()
+        };
+        let answer = match access.try_send(query).await? {
             Ok(answer) => answer,
             Err(error) if cause(&error) == Cause::Missing => return Ok(None),
             Err(error) => return Err(access.fault(&attempt, &error)),
@@ -55,7 +54,7 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<Known<Own
 /// Reads the lane `number`, its positions and the frontier of the previous division in one transaction. The lane is
 /// `None` if it has no record.
 pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
-    let mut records = vec![ledger::lane(division, number), ledger::beat(division, number)];
+    let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
     records.extend((0..SLOTS).map(|slot| ledger::base(division, slot)));
     let get = |record: &String| {
@@ -66,13 +65,8 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
     let gets = records.iter().map(get).collect::<Result<Vec<_>>>()?;
     let mut tries = TRIES;
     let answer = loop {
-        let answer = access
-            .try_send(|client| {
-                let request = client.transact_get_items().set_transact_items(Some(gets.clone()));
-                async move { request.send().await }
-            })
-            .await?;
-        match answer {
+        let get_all = |client: Client| client.transact_get_items().set_transact_items(Some(gets.clone())).send();
+        match access.try_send(get_all).await? {
             Ok(answer) => break answer,
             // A commit is changing one of the items.
             Err(error) if tries > 0 && cause(&error) == Cause::Canceled => {
@@ -83,8 +77,8 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
         }
     };
     let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
-    let (found, beat) = (items.next().flatten(), items.next().flatten());
-    let mut slots = |_: ()| -> Result<Slots> {
+    let (found, heartbeat) = (items.next().flatten(), items.next().flatten());
+    let mut slots = || -> Result<Slots> {
         let mut all = Slots::new();
         for slot in 0..SLOTS {
             if let Some(item) = items.next().flatten() {
@@ -93,21 +87,21 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
         }
         Ok(all)
     };
-    let (at, base) = (slots(())?, slots(())?);
+    let (at, base) = (slots()?, slots()?);
     let Some(found) = found else { return Ok((None, base)) };
     let mut lane = Lane { slots: at, ..Lane::read(&found)? };
-    lane.beat = beat.map(|beat| Lane::read_beat(&beat)).transpose()?.unwrap_or_default();
+    lane.heartbeat = heartbeat.map(|heartbeat| Lane::read_heartbeat(&heartbeat)).transpose()?.unwrap_or_default();
     Ok((Some(lane), base))
 }
 
-/// Reads the positions of every lane in `known` again, so that all items of a lane are from one moment.
-pub async fn reread_lanes(access: &Access, stream: &StreamId, known: &mut Known<Own>) -> Result<()> {
-    for (number, held) in (0..).zip(&mut known.record.lanes) {
-        match lane(access, stream, &known.own.division, number).await? {
+/// Reads the positions of every lane in `stored` again, so that all items of a lane are from one moment.
+pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut StoredStream<Own>) -> Result<()> {
+    for (number, held) in (0..).zip(&mut stored.record.lanes) {
+        match lane(access, stream, &stored.own.division, number).await? {
             (Some(found), base) => *held = found.record(&base),
             // No process has claimed the lane since the last division.
             (None, base) if held.epoch == 0 => held.checkpoint = Lane::default().checkpoint(&base),
-            // The lane is gone, so `known` keeps its old record. The claim's transaction compares that record and
+            // The lane is gone, so `stored` keeps its old record. The claim's transaction compares that record and
             // fails. Then the claim starts again.
             (None, _) => {}
         }
@@ -119,26 +113,25 @@ pub async fn reread_lanes(access: &Access, stream: &StreamId, known: &mut Known<
 /// has reserved the table, if there is one. If that stream has no record, an operator has deleted the record by hand.
 pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
     let mut found = Neighbours { streams: Vec::new(), proof: None };
-    if create::find_own(access).await?.is_none() {
+    if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);
     }
     let mut start = None::<Attributes>;
     loop {
-        let answer = access
-            .send("read the records of all streams", |client| {
-                let request = client
-                    .scan()
-                    .table_name(&access.options().checkpoints)
-                    .consistent_read(true)
-                    .filter_expression("#record = :one OR #stream = :held")
-                    .expression_attribute_names("#record", ledger::RECORD)
-                    .expression_attribute_names("#stream", ledger::STREAM)
-                    .expression_attribute_values(":one", s(ledger::MAIN))
-                    .expression_attribute_values(":held", s(ledger::RESERVED))
-                    .set_exclusive_start_key(start.clone());
-                async move { request.send().await }
-            })
-            .await?;
+        let scan = |client: Client| {
+            client
+                .scan()
+                .table_name(&access.options().checkpoints)
+                .consistent_read(true)
+                .filter_expression("#record = :one OR #stream = :held")
+                .expression_attribute_names("#record", ledger::RECORD)
+                .expression_attribute_names("#stream", ledger::STREAM)
+                .expression_attribute_values(":one", s(ledger::MAIN))
+                .expression_attribute_values(":held", s(ledger::RESERVED))
+                .set_exclusive_start_key(start.clone())
+                .send()
+        };
+        let answer = access.send("read the records of all streams", scan).await?;
         for item in answer.items() {
             let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
             let name = text(ledger::STREAM);

@@ -46,7 +46,7 @@ impl<'a> View<'a> {
             (VALUE, _) => readable = false,
             _ => {}
         })?;
-        let broken = || Error::corrupt("read a Teleport item: its `Value` is not bytes, text or null");
+        let broken = || Error::corrupt("cannot read a Teleport item: its `Value` is not bytes, text or null");
         readable.then_some(view).ok_or_else(broken)
     }
 
@@ -98,17 +98,17 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
     put(TIMESTAMP, number(at.div_euclid(1_000_000)));
     if let Some(nanos) = item.expires {
         let seconds = i64::try_from((nanos + SECOND - 1).div_euclid(SECOND)).unwrap_or(i64::MAX);
-        // 0 would mean never.
+        // Teleport would read 0 as "never expires".
         put(EXPIRES, number(seconds.max(1)));
     }
-    if holds(&item.revision) && !item.revision.is_empty() && item.revision != NIL {
+    if can_store(&item.revision) && !item.revision.is_empty() && item.revision != NIL {
         put(REVISION, AttributeValue::S(String::from_utf8_lossy(&item.revision).into_owned()));
     }
     body::encode(&all, &[], out)
 }
 
-/// Whether the table can store `revision` unchanged. It must be text.
-pub fn holds(revision: &[u8]) -> bool {
+/// Whether the table can store `revision` unchanged, which requires valid UTF-8.
+pub fn can_store(revision: &[u8]) -> bool {
     std::str::from_utf8(revision).is_ok()
 }
 

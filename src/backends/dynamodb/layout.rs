@@ -8,6 +8,8 @@
 //! letter (`S`, `N`, `B`), the length as u32 BE, and the bytes; a number as its canonical text. A table cannot be read
 //! in the order of such keys. Pure.
 
+use std::iter::once;
+
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
 
@@ -31,14 +33,14 @@ const LONGEST_PATH: usize = 1024;
 /// How the items of a table store their keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// In the two attributes of Teleport's layout.
+    /// The key is stored in `HashKey` and `FullPath`, as Teleport does it.
     Teleport,
-    /// In the attributes of the table's own key: the partition key, and the sort key if there is one.
+    /// The key is stored in the table's own key attributes: the partition key, and the sort key if there is one.
     Raw(Part, Option<Part>),
 }
 
 impl Keys {
-    /// Returns how `table` stores keys if it is read or written in `layout`.
+    /// Returns the key format of `table`: Teleport's fixed one, or the table's own key attributes if `layout` is raw.
     pub fn of(layout: Layout, table: &Table) -> Result<Self> {
         match layout {
             Layout::Teleport => Ok(Self::Teleport),
@@ -55,9 +57,7 @@ impl Keys {
     pub fn names(&self) -> Vec<&str> {
         match self {
             Self::Teleport => vec![HASH, PATH],
-            Self::Raw(hash, range) => {
-                [Some(hash), range.as_ref()].into_iter().flatten().map(|part| &*part.name).collect()
-            }
+            Self::Raw(hash, range) => once(hash).chain(range).map(|part| &*part.name).collect(),
         }
     }
 
@@ -72,7 +72,7 @@ impl Keys {
             }),
             Self::Raw(hash, range) => {
                 let mut key = Vec::new();
-                for part in [Some(hash), range.as_ref()].into_iter().flatten() {
+                for part in once(hash).chain(range) {
                     put(item.get(&part.name), part, &mut key)?;
                 }
                 Ok(Some(key))
@@ -89,11 +89,11 @@ impl Keys {
         match self {
             Self::Teleport => {
                 item.insert(HASH.to_owned(), AttributeValue::S(TELEPORT.to_owned()));
-                item.insert(PATH.to_owned(), AttributeValue::S(stored(key)?));
+                item.insert(PATH.to_owned(), AttributeValue::S(sort_key(key)?));
             }
             Self::Raw(hash, range) => {
                 let mut rest = key;
-                for part in [Some(hash), range.as_ref()].into_iter().flatten() {
+                for part in once(hash).chain(range) {
                     item.insert(part.name.clone(), take(&mut rest, part)?);
                 }
                 if !rest.is_empty() {
@@ -113,19 +113,19 @@ pub fn between(from: &[u8], to: &[u8]) -> Option<(String, String)> {
 }
 
 /// Whether a table in Teleport's layout can store `key`.
-pub fn holds(key: &[u8]) -> bool {
-    stored(key).is_ok()
+pub fn can_store(key: &[u8]) -> bool {
+    sort_key(key).is_ok()
 }
 
-fn stored(key: &[u8]) -> Result<String> {
-    let said = |what: &str| Error::rejected(format!("write item {}: {what}", shown("", key)));
+fn sort_key(key: &[u8]) -> Result<String> {
+    let rejected = |what: &str| Error::rejected(format!("cannot write item {}: {what}", shown("", key)));
     if key.is_empty() {
-        return Err(said("its key is empty"));
+        return Err(rejected("its key is empty"));
     }
     if TELEPORT.len() + key.len() > LONGEST_PATH {
-        return Err(said("its key is longer than the 1016 bytes that DynamoDB allows"));
+        return Err(rejected("its key is longer than the 1016 bytes that DynamoDB allows"));
     }
-    let text = std::str::from_utf8(key).map_err(|_| said("its key is not UTF-8, which DynamoDB requires"))?;
+    let text = std::str::from_utf8(key).map_err(|_| rejected("its key is not UTF-8, which DynamoDB requires"))?;
     Ok(format!("{TELEPORT}{text}"))
 }
 
@@ -164,7 +164,7 @@ fn take(rest: &mut &[u8], part: &Part) -> Result<AttributeValue> {
 }
 
 fn not_a_key() -> Error {
-    Error::corrupt("read the key of an item: it does not match the key of the table")
+    Error::corrupt("cannot read the key of an item: it does not match the table's key schema")
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_dynamodb::types::AttributeValue;
 
 use super::body::Attributes;
-use crate::backends::conditional::Known;
+use crate::backends::conditional::StoredStream;
 use crate::error::{Error, Result};
 use crate::ledger::{Takeover, slot_of};
 use crate::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamRecord};
@@ -41,18 +41,19 @@ use crate::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, 
 pub const STREAM: &str = "Stream";
 /// The name of the checkpoint table's sort key.
 pub const RECORD: &str = "Record";
-/// Marks a table that is being created: `Stream` has this text, and `Record` the table's name. No stream can have this
-/// name.
+/// The partition key of a marker item which says that a table is still being created. The marker's sort key is the
+/// table's name. This text is not a valid stream name.
 pub const UNFINISHED: &str = "!made";
-/// Marks a table that one stream has reserved for itself: `Stream` has this text, and `Record` the table's name.
+/// The partition key of a marker item which says that one stream has reserved a table. The marker's sort key is the
+/// table's name.
 pub const RESERVED: &str = "!held";
 /// The sort key of a stream's main record.
 pub const MAIN: &str = "stream";
-/// LIMIT: slots for the positions of a lane, one item each. They take at most sixteen of a transaction's hundred
-/// actions. With 500 shards, a slot has some 4 KB, and is always written whole.
+/// LIMIT: how many items (slots) share the positions of one lane. A commit always rewrites a whole slot, which is about
+/// 4 KB if there are 500 shards. Writing all slots takes 16 of a transaction's 100 actions.
 pub const SLOTS: usize = 16;
 
-/// LIMIT: positions in a lane's own item, some 2 KB. If there are more, a commit writes slots, too.
+/// LIMIT: how many positions a lane's own item may hold (about 2 KB) before a commit moves positions into slots.
 const AHEAD: usize = 16;
 
 /// The main record of a stream.
@@ -71,15 +72,15 @@ pub struct Stream {
     pub table_id: String,
     /// The random name of the current generation of lanes (division).
     pub division: String,
-    /// The highest epoch that a lane had in any earlier division.
+    /// The highest epoch that any lane had in an earlier generation of lanes (division).
     pub floor: u64,
     /// How often this record was written.
     pub version: u64,
 }
 
 impl Stream {
-    /// Returns the record after a claim. `table` has the name and the id of the data table. `division` names the
-    /// generation of the claimed lane. `version` already counts this write.
+    /// Builds the stream's main record that `claim` writes. `table` is the name and the id of the data table.
+    /// `division` names the generation of the claimed lane. `version` is the record's new version.
     pub fn after(claim: &Claim, takeover: &Takeover, table: (&str, String), division: &str, version: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, table, table_id) = (claim.owner.0.clone(), table.0.to_owned(), table.1);
@@ -89,8 +90,9 @@ impl Stream {
     }
 }
 
-/// A lane's positions, grouped by slot (the item that stores them). If a slot is missing, its partitions are at the
-/// frontier of the previous division. If a slot is empty, its partitions have no positions.
+/// A lane's positions, grouped by slot (the item that stores them). A missing slot means that the lane still uses the
+/// positions that it inherited from the previous generation of lanes. An empty slot means that the lane has no
+/// positions for the slot's partitions.
 pub type Slots = BTreeMap<usize, Checkpoint>;
 
 /// Positions in the lane's own item, which override those in its slots. `None` means that the partition was forgotten.
@@ -102,7 +104,7 @@ pub struct Lane {
     pub epoch: u64,
     pub number: u64,
     /// The lane's heartbeat: its epoch and its count.
-    pub beat: (u64, u64),
+    pub heartbeat: (u64, u64),
     pub slots: Slots,
     pub ahead: Ahead,
 }
@@ -121,17 +123,18 @@ pub struct Own {
     pub version: u64,
     /// See [`Stream::table_id`].
     pub table_id: String,
-    /// The present division; see [`Stream::division`].
+    /// The name of the current generation of lanes; see [`Stream::division`].
     pub division: String,
-    /// The sort keys of the division's records, except those of the lanes themselves.
+    /// The sort keys of the current lanes' heartbeats and position slots. The lanes' own items are not included.
     pub records: Vec<String>,
-    /// The sort keys of records that belong to old divisions.
+    /// The sort keys of records that are left over from earlier generations of lanes.
     pub leftovers: Vec<String>,
 }
 
 impl Own {
-    /// Whether the data table was replaced: the stream wrote to a table with another id than `table_id`.
-    pub fn lacks(&self, table_id: &str) -> bool {
+    /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the stream has
+    /// recorded.
+    pub fn is_other_table(&self, table_id: &str) -> bool {
         !self.table_id.is_empty() && self.table_id != table_id
     }
 }
@@ -142,7 +145,7 @@ pub fn lane(division: &str, lane: u16) -> String {
 }
 
 /// Returns the sort key of a lane's heartbeat.
-pub fn beat(division: &str, lane: u16) -> String {
+pub fn heartbeat(division: &str, lane: u16) -> String {
     format!("beat/{division}/{lane}")
 }
 
@@ -151,7 +154,7 @@ pub fn at(division: &str, lane: u16, slot: usize) -> String {
     format!("at/{division}/{lane}/{slot}")
 }
 
-/// Returns the sort key of one slot of the frontier that the previous division had reached.
+/// Returns the sort key of the item that holds part number `slot` of the checkpoint at which new lanes start.
 pub fn base(division: &str, slot: usize) -> String {
     format!("base/{division}/{slot}")
 }
@@ -175,9 +178,9 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
     inside.map(|(partition, at)| (partition.clone(), at.clone())).collect()
 }
 
-/// Decides which positions a commit writes so that the lane reaches `checkpoint`. `room` is the number of slots that
-/// fit into the transaction. `ahead` names the partitions whose positions in the slots are out of date, including those
-/// that the commit moves or forgets. Removes the partitions of written slots from `ahead`.
+/// Decides how a commit stores `checkpoint`: which slots it rewrites, and which positions go into the lane's own item.
+/// At most `room` slots fit into the transaction. `ahead` lists the partitions whose slots are out of date, including
+/// partitions that this commit advances or forgets. On return, `ahead` lacks the partitions of the rewritten slots.
 pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {
@@ -196,7 +199,8 @@ pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: 
     }
 }
 
-/// Encodes the positions that are newer than those in the slots, for the lane's own item.
+/// Encodes a lane's newest positions as an attribute of the lane's item. They stay there until a commit moves them into
+/// separate items (slots).
 pub fn ahead(ahead: &Ahead) -> AttributeValue {
     let one = |(partition, at): (&PartitionId, &Option<Position>)| {
         let at = at.as_ref().map_or(AttributeValue::Null(true), |at| s(&at.to_string()));
@@ -235,7 +239,7 @@ impl Stream {
         let format = number(item, "Format")?;
         if format > u64::from(StreamRecord::FORMAT) {
             return Err(Error::config(format!(
-                "read the checkpoint table: a newer driftless (format {format}) wrote the record; use that version"
+                "cannot read a checkpoint record: a newer driftless (format {format}) wrote it; use that version"
             )));
         }
         Ok(Self {
@@ -255,19 +259,19 @@ impl Stream {
 }
 
 impl Lane {
-    /// Reads a lane from its own item, without heartbeat and slots.
+    /// Decodes a lane's own item. Leaves `heartbeat` and `slots` empty, because other items hold them.
     pub fn read(item: &Attributes) -> Result<Self> {
         let (epoch, number) = (number(item, "Epoch")?, number(item, "Number")?);
         Ok(Self { epoch, number, ahead: read_ahead(item)?, ..Self::default() })
     }
 
     /// Reads the item of a lane's heartbeat. Returns the epoch and the count.
-    pub fn read_beat(item: &Attributes) -> Result<(u64, u64)> {
+    pub fn read_heartbeat(item: &Attributes) -> Result<(u64, u64)> {
         Ok((number(item, "Epoch")?, number(item, "Count")?))
     }
 
-    /// Returns the lane's checkpoint. Everything at or before it is in the sink. `base` is the frontier that the
-    /// previous division had reached.
+    /// Returns the lane's checkpoint. The sink has every change up to that checkpoint. `base` holds the positions at
+    /// which the lane started.
     pub fn checkpoint(&self, base: &Slots) -> Checkpoint {
         let mut all = Checkpoint::default();
         for slot in 0..SLOTS {
@@ -286,13 +290,13 @@ impl Lane {
 
     /// Returns the lane's record in the form that all sinks share.
     pub fn record(&self, base: &Slots) -> LaneRecord {
-        let beat = if self.beat.0 == self.epoch { self.beat.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, beat, checkpoint: self.checkpoint(base) }
+        let heartbeat = if self.heartbeat.0 == self.epoch { self.heartbeat.1 } else { 0 };
+        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint(base) }
     }
 }
 
 /// Reads all items of a stream; `None` if the stream's main record is not among them.
-pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
+pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
     let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
     let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
     let Stream { format, owner, layout, extent, lanes, foreign, table, table_id, division, floor, version } =
@@ -311,11 +315,11 @@ pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
             }
             ["lane", _, lane] => {
                 let lane = claimed.entry(number(lane)?).or_default();
-                *lane = Lane { slots: std::mem::take(&mut lane.slots), beat: lane.beat, ..Lane::read(item)? };
+                *lane = Lane { slots: std::mem::take(&mut lane.slots), heartbeat: lane.heartbeat, ..Lane::read(item)? };
                 continue;
             }
             ["base", _, at] => drop(base.insert(slot(at)?, read_positions(item)?)),
-            ["beat", _, lane] => claimed.entry(number(lane)?).or_default().beat = Lane::read_beat(item)?,
+            ["beat", _, lane] => claimed.entry(number(lane)?).or_default().heartbeat = Lane::read_heartbeat(item)?,
             ["at", _, lane, at] => {
                 claimed.entry(number(lane)?).or_default().slots.insert(slot(at)?, read_positions(item)?);
             }
@@ -331,7 +335,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<Known<Own>>> {
     let found = (0..lanes).map(|number| lane(number).unwrap_or_else(|| unclaimed.clone())).collect();
     let (owner, scope) = (Owner(owner), Scope { layout, extent, lanes });
     let record = StreamRecord { format, owner, scope, foreign, lanes: found };
-    Ok(Some(Known { record, place: table, floor, own }))
+    Ok(Some(StoredStream { record, target: table, floor, own }))
 }
 
 /// Reads the positions in the item of a slot.
@@ -376,7 +380,7 @@ fn text(item: &Attributes, name: &str) -> Result<String> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read the checkpoint table: a record is damaged, or another program has changed it")
+    Error::corrupt("cannot read the checkpoint table: a record is damaged, or another program has changed it")
 }
 
 #[cfg(test)]
@@ -417,16 +421,16 @@ mod tests {
             positions("s", &base("d2", in_slot), &reached("3")),
             item(&lane("d2", 0), &[("Epoch", n(5)), ("Number", n(7))]),
             item(&lane("d1", 0), &[("Epoch", n(2)), ("Number", n(2))]),
-            item(&beat("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
+            item(&heartbeat("d2", 0), &[("Epoch", n(5)), ("Count", n(4))]),
             positions("s", &at("d2", 0, in_slot), &reached("9")),
             positions("s", &at("d1", 1, in_slot), &reached("99")),
         ];
         assert_eq!(Stream::read(&items[0]).unwrap(), stream());
-        let Known { record, place, floor, own } = read(&items).unwrap().unwrap();
-        assert_eq!((&place[..], floor, own.version, &own.division[..]), ("teleport", 3, 9, "d2"));
+        let StoredStream { record, target, floor, own } = read(&items).unwrap().unwrap();
+        assert_eq!((&target[..], floor, own.version, &own.division[..]), ("teleport", 3, 9, "d2"));
         assert_eq!(own.leftovers, ["lane/d1/0", &format!("at/d1/1/{in_slot}")]);
         assert_eq!(own.records, [format!("base/d2/{in_slot}"), "beat/d2/0".into(), format!("at/d2/0/{in_slot}")]);
-        assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, beat: 4, checkpoint: reached("9") });
+        assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, heartbeat: 4, checkpoint: reached("9") });
         assert_eq!(record.lanes[1], LaneRecord { checkpoint: reached("3"), ..LaneRecord::default() });
         assert_eq!(record.frontier(), reached("3"));
         assert!(read(&items[1..]).unwrap().is_none());

@@ -16,7 +16,7 @@
 //! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
 //! | `check`, `units`, `iam` | finds problems; what writing costs; what a policy must allow (the last two pure) |
 //!
-//! driftless only reads a source, except that `manage.stream` lets it switch on the table's stream.
+//! driftless only reads a source. The one exception: with `manage.stream`, it may turn on the table's stream.
 
 mod address;
 mod audit;

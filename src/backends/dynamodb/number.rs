@@ -41,10 +41,10 @@ pub fn canonical(text: &str) -> Option<String> {
     // How many digits are before the point.
     let before = power.checked_add(i32::try_from(digits.len()).ok()?)?;
     let sign = if negative { "-" } else { "" };
-    Some(format!("{sign}{}", written(digits, power, before)?))
+    Some(format!("{sign}{}", format_digits(digits, power, before)?))
 }
 
-fn written(digits: &str, power: i32, before: i32) -> Option<String> {
+fn format_digits(digits: &str, power: i32, before: i32) -> Option<String> {
     let most = i32::try_from(DIGITS).ok()?;
     Some(match usize::try_from(before) {
         Ok(_) if power >= 0 && before <= most => format!("{digits}{}", "0".repeat(usize::try_from(power).ok()?)),

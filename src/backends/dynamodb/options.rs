@@ -17,7 +17,8 @@ pub enum Role {
 /// The default pause between two requests to a shard. A shard allows about five requests a second for all readers
 /// together. Each Teleport auth server sends one a second.
 pub const READER_PAUSE: Duration = Duration::from_millis(500);
-/// The default limit on read units a second for a Teleport source: a third of what its one partition allows.
+/// The default limit on read units a second for a Teleport source: a third of the 3 000 units that DynamoDB allows for
+/// the single partition of Teleport's data.
 const SHARED_UNITS: u32 = 1_000;
 /// The default for how long a new stream record may take to become readable.
 pub const STREAM_SETTLE: Duration = Duration::from_secs(2);
@@ -37,8 +38,8 @@ impl Capacity {
     /// Teleport's default for provisioned units, for reads and for writes.
     const UNITS: i64 = 10;
 
-    /// Returns the read and write units of a new table, for a source with the units `like`. `None` if the new table is
-    /// on-demand.
+    /// Returns the read and write units of a new table; `None` if it is on-demand. `like` holds the source table's
+    /// units, which are the default.
     pub fn units(&self, like: Option<(i64, i64)>) -> Option<(i64, i64)> {
         let (read, write) = match (self.provisioned, like) {
             (Some(false), _) | (None, None) => return None,
@@ -67,11 +68,11 @@ pub struct Options {
     pub retention: Option<Duration>,
     /// The name of the checkpoint table. driftless creates it only at a destination.
     pub checkpoints: String,
-    /// The region. `None`: that of the environment, the profile or the machine.
+    /// The AWS region. If `None`, it comes from the environment, the profile or the machine.
     pub region: Option<String>,
-    /// The address for requests, if it is not the region's own.
+    /// The address for requests. If `None`, the region's default address is used.
     pub endpoint: Option<String>,
-    /// The address for requests to the table's stream, if it is neither `endpoint` nor the region's own.
+    /// A separate address for requests to the table's stream. If `None`, `endpoint` or the region's default is used.
     pub streams_endpoint: Option<String>,
     /// Whether requests to another machine may be unencrypted.
     pub insecure: bool,
@@ -79,7 +80,7 @@ pub struct Options {
     pub profile: Option<String>,
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
-    /// An access key and its secret. `None`: those that the AWS library finds in its usual places.
+    /// An access key and its secret. If `None`, the AWS library looks for credentials in its usual places.
     pub keys: Option<(String, String)>,
     /// The configured limit on read units a second; see [`Options::max_read_units`].
     pub read_limit: Option<u32>,
@@ -89,7 +90,7 @@ pub struct Options {
     pub reader_pause: Duration,
     /// How long it may take until a new record can be read, or until a new shard is listed.
     pub stream_settle: Duration,
-    /// Whether driftless may turn on a stream at a source that has none.
+    /// Whether driftless may turn on the source table's stream if it is off.
     pub manage_stream: bool,
     /// How a new table is billed.
     pub capacity: Capacity,
@@ -126,9 +127,10 @@ impl Options {
     }
 
     /// Returns how many read units a second driftless may take from a table that has `provisioned` units; `None` if
-    /// there is no limit. All data of a Teleport cluster is in one partition. It gives at most 3 000 units, whatever
-    /// the table provides, and the cluster's auth servers need some of them. If a source's table has provisioned units,
-    /// driftless takes at most a third of them, because the source's own application needs most of them.
+    /// there is no limit. All data of a Teleport cluster is in one partition. A partition serves at most 3 000 units,
+    /// whatever the table's capacity, and the cluster's auth servers need some of them. If a source's table has
+    /// provisioned units, driftless takes at most a third of them, because the source's own application needs most of
+    /// them.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);

@@ -1,4 +1,4 @@
-//! Limits the rate of requests: to a number of units a second, and further while the service throttles.
+//! Limits requests to a number of capacity units a second, and backs off while the service throttles.
 //!
 //! The units of a request are known only when it is answered. So the next request waits until the average rate is
 //! within the limit again. When the service throttles, all users of one [`RateLimit`] pause longer before each request.
@@ -18,9 +18,7 @@ const LONGEST: Duration = Duration::from_secs(2);
 
 /// The rate limit that all users of one table share.
 #[derive(Debug)]
-pub struct RateLimit {
-    state: Mutex<State>,
-}
+pub struct RateLimit(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -34,11 +32,9 @@ struct State {
 }
 
 impl RateLimit {
-    /// Creates a limit of `limit` units a second. `None` allows as many as the service gives.
+    /// Creates a limit of `limit` units a second. `None` means no limit.
     pub fn new(limit: Option<u32>) -> Self {
-        Self {
-            state: Mutex::new(State { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }),
-        }
+        Self(Mutex::new(State { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }))
     }
 
     /// Changes the limit to `limit` units a second. Unused units stay available for the time `burst`.
@@ -85,11 +81,11 @@ impl RateLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the instant `time` ago, or the present one if this machine's clock does not go back that far.
+/// Returns the current instant minus `time`. If that underflows, returns the current instant.
 fn ago(time: Duration) -> Instant {
     let now = Instant::now();
     now.checked_sub(time).unwrap_or(now)

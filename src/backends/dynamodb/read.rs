@@ -4,23 +4,24 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::query::builders::QueryFluentBuilder;
 use aws_sdk_dynamodb::types::{ConsumedCapacity, KeysAndAttributes, ReturnConsumedCapacity};
 use tokio::time::sleep;
 
-use super::body::Attributes;
+use super::body::{self, Attributes};
 use super::connect::Access;
-use super::cut::Wanted;
+use super::cut::{self, KeyQuery};
 use super::layout::{self, HASH, Keys, PATH, PATH_END, TELEPORT};
 use super::ledger::s;
-use super::{body, cut};
 use crate::backoff::jitter;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Op};
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;
-/// LIMIT: expected bytes of the answer to a request for items by key. DynamoDB would send up to 16 MiB.
+/// LIMIT: a read by key requests only as many items as are expected to fit into this many bytes. DynamoDB itself allows
+/// answers of up to 16 MiB.
 const ANSWER: usize = 2 << 20;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
@@ -30,11 +31,11 @@ const MANY: usize = 16;
 /// LIMIT: the mean size of an item, in bytes, up to which [`Reader::by_range`] saves read units. An item that is
 /// requested by key costs a whole read unit of 4 KiB.
 const SMALL: usize = 2 << 10;
-/// LIMIT: how many items [`Reader::by_range`] may read for each wanted one. If it needs more, the rest are requested by
-/// their keys.
+/// LIMIT: how many items a range query may read for each requested item that it finds. Above this ratio,
+/// [`Reader::by_range`] stops, and the remaining keys are looked up directly.
 const SPARSE: usize = 4;
 
-/// The items of a page, and the key at which it ends; `None` on the last page.
+/// The items of a page, and the key after which the next page starts. The last page has no such key.
 pub type Page = (Vec<Attributes>, Option<Attributes>);
 
 pub struct Reader {
@@ -57,50 +58,38 @@ impl Reader {
         let start = after.map(|path| HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))]));
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
-        let answer = self
-            .access
-            .send("read items", |client| {
-                let request = between(client.query().table_name(self.access.table()), from, to)
-                    .consistent_read(true)
-                    .set_exclusive_start_key(start.clone())
-                    .limit(limit)
-                    .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { request.send().await }
-            })
-            .await?;
+        let query = |client: Client| {
+            let request = self.between(&client, from, to).consistent_read(true);
+            request.set_exclusive_start_key(start.clone()).limit(limit).send()
+        };
+        let answer = self.access.send("read items", query).await?;
         self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
     /// Whether the table has any of Teleport's items.
     pub async fn has_teleport_items(&self) -> Result<bool> {
-        Ok(!self.paths(TELEPORT, PATH_END, Wanted::First(1)).await?.is_empty())
+        Ok(!self.paths(TELEPORT, PATH_END, KeyQuery::First(1)).await?.is_empty())
     }
 
     /// Reads the first or the last sort keys from `from` (included) to `to` (excluded). Reads with eventual
     /// consistency, which takes half as many read units.
-    async fn paths(&self, from: &str, to: &str, wanted: Wanted) -> Result<Vec<String>> {
+    async fn paths(&self, from: &str, to: &str, wanted: KeyQuery) -> Result<Vec<String>> {
         self.access.reads().wait().await;
         let limit = match wanted {
-            Wanted::First(most) => i32::try_from(most).unwrap_or(i32::MAX),
+            KeyQuery::First(most) => i32::try_from(most).unwrap_or(i32::MAX),
             // Two, because the query includes the upper bound, which is not part of the range.
-            Wanted::Last => 2,
+            KeyQuery::Last => 2,
         };
-        let answer = self
-            .access
-            .send("read keys", |client| {
-                let request = between(client.query().table_name(self.access.table()), from, to)
-                    .projection_expression(PATH)
-                    .scan_index_forward(wanted != Wanted::Last)
-                    .limit(limit)
-                    .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { request.send().await }
-            })
-            .await?;
+        let query = |client: Client| {
+            let request = self.between(&client, from, to).projection_expression(PATH);
+            request.scan_index_forward(wanted != KeyQuery::Last).limit(limit).send()
+        };
+        let answer = self.access.send("read keys", query).await?;
         self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         let path = |item: &Attributes| item.get(PATH).and_then(|path| path.as_s().ok()).cloned();
         let mut paths: Vec<String> = answer.items().iter().filter_map(path).filter(|path| path.as_str() < to).collect();
-        if wanted == Wanted::Last {
+        if wanted == KeyQuery::Last {
             paths.truncate(1);
         }
         Ok(paths)
@@ -111,28 +100,26 @@ impl Reader {
     pub async fn scan(&self, segment: i32, of: i32, after: Option<Attributes>, bytes: usize) -> Result<Page> {
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
-        let answer = self
-            .access
-            .send("read items", |client| {
-                let request = client
-                    .scan()
-                    .table_name(self.access.table())
-                    .segment(segment)
-                    .total_segments(of)
-                    .consistent_read(true)
-                    .set_exclusive_start_key(after.clone())
-                    .limit(limit)
-                    .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { request.send().await }
-            })
-            .await?;
+        let scan = |client: Client| {
+            client
+                .scan()
+                .table_name(self.access.table())
+                .segment(segment)
+                .total_segments(of)
+                .consistent_read(true)
+                .set_exclusive_start_key(after.clone())
+                .limit(limit)
+                .return_consumed_capacity(ReturnConsumedCapacity::Total)
+                .send()
+        };
+        let answer = self.access.send("read items", scan).await?;
         self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
-    /// Queries the key range that spans `wanted`, and stops if too few of its items are wanted. Returns the wanted
-    /// items that it found, and the keys that are still to be requested. For small items whose keys are close together,
-    /// this takes a fraction of the read units and of the time.
+    /// Reads the items with the keys `wanted` by a range query. For small items whose keys are close together, that is
+    /// far cheaper and faster than a lookup of each key. Stops early if the range holds too many other items. Returns
+    /// the items found, and the keys that the caller must still look up.
     pub async fn by_range<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
         let mut found = Vec::new();
         let mut left: BTreeSet<&[u8]> = wanted.iter().copied().collect();
@@ -170,7 +157,7 @@ impl Reader {
             if !unread.is_empty() {
                 tries -= 1;
                 if tries == 0 {
-                    return Err(Error::transient("read items by key: DynamoDB keeps returning unprocessed keys"));
+                    return Err(Error::transient("cannot read items by key: DynamoDB keeps leaving keys unprocessed"));
                 }
                 self.access.reads().throttled();
                 sleep(jitter(std::time::Duration::from_millis(20))).await;
@@ -184,17 +171,12 @@ impl Reader {
         const ATTEMPT: &str = "read items by key";
         self.access.reads().wait().await;
         let request = KeysAndAttributes::builder().set_keys(Some(now)).consistent_read(true).build();
-        let request = request.map_err(|_| Error::bug(format!("{ATTEMPT}: the request has no keys")))?;
-        let mut answer = self
-            .access
-            .send(ATTEMPT, |client| {
-                let request = client
-                    .batch_get_item()
-                    .request_items(self.access.table(), request.clone())
-                    .return_consumed_capacity(ReturnConsumedCapacity::Total);
-                async move { request.send().await }
-            })
-            .await?;
+        let request = request.map_err(|_| Error::bug(format!("cannot {ATTEMPT}: the request has no keys")))?;
+        let get = |client: Client| {
+            let get = client.batch_get_item().request_items(self.access.table(), request.clone());
+            get.return_consumed_capacity(ReturnConsumedCapacity::Total).send()
+        };
+        let mut answer = self.access.send(ATTEMPT, get).await?;
         self.access.reads().consumed(answer.consumed_capacity().iter().map(|part| units(Some(part))).sum());
         let items = answer.responses.take().and_then(|mut tables| tables.remove(self.access.table()));
         found.extend(items.unwrap_or_default());
@@ -203,8 +185,8 @@ impl Reader {
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
-    /// it out and returns `None`. For a scan that resumes by cursor, `cursor` returns the item's position. For other
-    /// reads it returns `None`.
+    /// it out and returns `None`. The callback `cursor` gets the item's key. It must return the item's position if the
+    /// read is a scan that resumes by cursor, and `None` otherwise.
     pub fn push(
         &self,
         keys: &Keys,
@@ -246,17 +228,21 @@ impl Reader {
     /// Divides all of Teleport's items into parts. Returns the first sort key of each part except the first part, see
     /// [`cut::cuts`].
     pub async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
-        let ask = |from: String, to: String, wanted: Wanted| async move { self.paths(&from, &to, wanted).await };
+        let ask = |from: String, to: String, wanted: KeyQuery| async move { self.paths(&from, &to, wanted).await };
         cut::cuts(TELEPORT, PATH_END, parts, ask).await
     }
-}
 
-fn between(request: QueryFluentBuilder, from: &str, to: &str) -> QueryFluentBuilder {
-    request
-        .key_condition_expression("HashKey = :hash AND FullPath BETWEEN :from AND :to")
-        .expression_attribute_values(":hash", s(TELEPORT))
-        .expression_attribute_values(":from", s(from))
-        .expression_attribute_values(":to", s(to))
+    /// Begins a query for Teleport's sort keys from `from` to `to`, both included.
+    fn between(&self, client: &Client, from: &str, to: &str) -> QueryFluentBuilder {
+        client
+            .query()
+            .table_name(self.access.table())
+            .key_condition_expression("HashKey = :hash AND FullPath BETWEEN :from AND :to")
+            .expression_attribute_values(":hash", s(TELEPORT))
+            .expression_attribute_values(":from", s(from))
+            .expression_attribute_values(":to", s(to))
+            .return_consumed_capacity(ReturnConsumedCapacity::Total)
+    }
 }
 
 fn units(taken: Option<&ConsumedCapacity>) -> f64 {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::backends::dynamodb::options::Capacity;
 use crate::backends::dynamodb::{BACKEND, Options, Role, endpoint};
-use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 use crate::convert::columns::Columns;
 use crate::error::{Error, Result};
 use crate::model::{Backend, Layout, is_loopback};
@@ -107,7 +107,7 @@ impl Settings for Options {
         settings_of(other) == Some(self)
     }
 
-    fn same_place(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         let place = |table: &Self| (table.table.clone(), table.region.clone(), table.endpoint.clone());
         let who = |table: &Self| (table.profile.clone(), table.role_arn.clone(), table.keys.clone());
         let other = settings_of::<Self>(other)?;
@@ -120,8 +120,8 @@ impl Settings for Options {
         SourceTraits { forgets: true, is_billed: true, one_lane, extent: vec![format!("table {:?}", self.table)] }
     }
 
-    /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several are safe there:
-    /// a DynamoDB source orders only the changes of the same key, and these always go through the same lane.
+    /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe
+    /// there: a DynamoDB source orders only the changes of the same key, and these always go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
         let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Teleport;
         if is_between_tables { BETWEEN_TABLES } else { 1 }
@@ -137,8 +137,8 @@ impl Settings for Options {
         [("chartMode", "aws".to_owned()), ("aws.backendTable", self.table.clone())].into_iter().chain(region).collect()
     }
 
-    fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-        Ok(endpoint::open(self, wanted, side))
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        Ok(endpoint::open(self, pipeline, side))
     }
 }
 
@@ -155,10 +155,10 @@ fn table_name(keys: &Section<'_>) -> Result<String> {
         return keys.required("table_name", MEANING);
     }
     let name = keys.required("table", MEANING)?;
-    if keys.says("table_name") {
+    if keys.has_value("table_name") {
         return Err(keys.wrong("table", "means the same as `table_name`; remove one of the two"));
     }
-    keys.context.note(keys.line_of("table"), "`table` is read as `table_name`, which is Teleport's name for it");
+    keys.context.note(keys.line_of("table"), "`table` is read as `table_name`, Teleport's name for this key");
     Ok(name)
 }
 

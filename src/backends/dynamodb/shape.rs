@@ -24,7 +24,7 @@ pub struct Part {
 }
 
 /// An index of a table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// The index's name.
     pub name: String,
@@ -38,14 +38,14 @@ pub struct Index {
     pub units: Option<(i64, i64)>,
     /// The maximum throughput of an on-demand index.
     #[serde(default, skip_serializing_if = "is_unset")]
-    pub most: Most,
+    pub most: MaxThroughput,
 }
 
 /// LIMIT: AWS's default quota of write units for a table.
 const MOST_UNITS: i64 = 40_000;
 
 /// The maximum read and write units a second of an on-demand table. `None` means no limit.
-pub type Most = (Option<i64>, Option<i64>);
+pub type MaxThroughput = (Option<i64>, Option<i64>);
 
 fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -74,11 +74,11 @@ pub struct Shape {
     pub infrequent: bool,
     /// The maximum throughput of an on-demand table.
     #[serde(default, skip_serializing_if = "is_unset")]
-    pub most: Most,
+    pub most: MaxThroughput,
     /// Whether deletion protection is on.
     #[serde(default, skip_serializing_if = "is_unset")]
     pub protected: bool,
-    /// Whether the table is encrypted with a KMS key of its account, not with a key of DynamoDB's own.
+    /// Whether the table is encrypted with a KMS key, instead of DynamoDB's default key.
     #[serde(default, skip_serializing_if = "is_unset")]
     pub kms: bool,
 }
@@ -97,7 +97,7 @@ impl Shape {
             expiry: Some(EXPIRES.to_owned()),
             stream: Some("NEW_IMAGE".to_owned()),
             infrequent: false,
-            most: Most::default(),
+            most: MaxThroughput::default(),
             protected: false,
             kms: false,
         }
@@ -117,7 +117,7 @@ impl Shape {
 
     /// Encodes the shape for storage.
     pub fn encode(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self).map_err(|_| Error::bug("describe a table: its description cannot become JSON"))
+        serde_json::to_vec(self).map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
     }
 
     /// Decodes what [`Shape::encode`] wrote.
@@ -125,7 +125,7 @@ impl Shape {
         let read: Option<Self> = serde_json::from_slice(bytes).ok();
         let known = |part: &Part| matches!(part.kind, 'S' | 'N' | 'B');
         read.filter(|shape| known(&shape.hash) && shape.range.as_ref().is_none_or(known))
-            .ok_or_else(|| Error::corrupt("read the description of a table: it is not a DynamoDB table"))
+            .ok_or_else(|| Error::corrupt("cannot read the description of a table: it is not a DynamoDB table"))
     }
 
     /// Returns the same shape, billed as configured. If no write units are configured, a table gets twice as many as
@@ -145,8 +145,8 @@ impl Shape {
 
     /// Removes the limits on the units of the table and its indexes.
     fn unlimited(&mut self) {
-        self.most = Most::default();
-        self.global.iter_mut().for_each(|index| index.most = Most::default());
+        self.most = MaxThroughput::default();
+        self.global.iter_mut().for_each(|index| index.most = MaxThroughput::default());
     }
 
     /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
@@ -181,7 +181,7 @@ type Expiry = Option<Arc<str>>;
 pub struct Expiries(Mutex<Vec<(Arc<Table>, Expiry)>>);
 
 impl Expiries {
-    /// LIMIT: how many tables are remembered. Each new description of a table counts as another one.
+    /// LIMIT: how many table descriptions are cached. A table whose description changes takes a new entry.
     const KEPT: usize = 16;
 
     /// Returns the expiry attribute of `table`; `None` if its items do not expire.
@@ -208,7 +208,7 @@ mod tests {
 
     fn index(units: Option<(i64, i64)>) -> Index {
         let (key, include) = (vec![], vec![]);
-        Index { name: "i".into(), key, projection: "ALL".into(), include, units, most: Most::default() }
+        Index { name: "i".into(), key, projection: "ALL".into(), include, units, most: MaxThroughput::default() }
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         let paid = limited.with_billing(&Capacity { provisioned: Some(true), read: None, write: Some(7) });
         assert_eq!(
             (paid.write_capacity(), paid.most, paid.global[0].most),
-            (Some(7), Most::default(), Most::default())
+            (Some(7), MaxThroughput::default(), MaxThroughput::default())
         );
     }
 

@@ -1,12 +1,12 @@
-//! The control side of a destination, which has one table for the data and one for checkpoints.
+//! Implements [`Records`] for a destination, which has one table for the data and one for checkpoints.
 //!
 //! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::ledger`] describes
 //! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
 //! its position.
 //!
 //! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
-//! created later, from the source's description. It never deletes the checkpoint table, even if it is empty: a stream
-//! that begins at that moment would lose its record. An empty table costs nothing.
+//! created later, from the source's description. driftless never deletes the checkpoint table, even an empty one: a
+//! stream that begins at that moment would lose its record. An empty table costs nothing.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -16,7 +16,7 @@ use super::ledger::Own;
 use super::shape::Shape;
 use super::writer::DynamoLane;
 use super::{claim, create, inspect};
-use crate::backends::conditional::{Claimed, ConditionalSink, Known, Neighbours, Place, Records};
+use crate::backends::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
 use crate::error::{Error, Result};
 use crate::ledger::Takeover;
 use crate::model::{Claim, Layout, StreamId, Table};
@@ -24,19 +24,19 @@ use crate::sink::Limits;
 
 /// LIMIT: actions of a transaction, set by DynamoDB.
 pub(super) const ACTIONS: usize = 100;
-/// Actions that each commit reserves to write a slot of positions, see [`super::ledger`]. One is enough, because the
-/// lane's own item holds the positions that are not in a slot yet.
+/// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
+/// because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;
 /// LIMIT: bytes of a commit's changes. A transaction could hold 4 MB of items, but takes two write units for each KB.
 /// All items of a Teleport cluster lie in one partition, which gives 1 000 units a second. DynamoDB would refuse a
 /// commit that needs more at once, however often it is retried.
 const BYTES: usize = 384 << 10;
-/// LIMIT: a commit may always hold this many changes and bytes, even if the table has fewer units. The table's burst
-/// capacity covers them.
+/// LIMIT: the lower bounds of a commit's size limit, in changes and in bytes. If a table has too few write units for
+/// such a commit, its burst capacity covers the rest.
 const LEAST: (usize, usize) = (8, 16 << 10);
 
 /// Returns the most changes and bytes that a commit may hold, for a table with `units` write units a second.
-fn fitting(units: Option<i64>) -> (usize, usize) {
+fn commit_limits(units: Option<i64>) -> (usize, usize) {
     // One action writes the lane's own item.
     let most = (ACTIONS - 1 - SLOTS_EACH, BYTES);
     let Some(units) = units.and_then(|units| usize::try_from(units).ok()) else { return most };
@@ -47,7 +47,7 @@ fn fitting(units: Option<i64>) -> (usize, usize) {
 /// A sink that is one DynamoDB table.
 pub type DynamoSink = ConditionalSink<Tables>;
 
-/// The data table, and the checkpoint table beside it.
+/// The two tables of a destination: one for the data, and one for checkpoints.
 pub struct Tables {
     access: Access,
     /// The service's id of the data table. Empty if the table does not exist yet.
@@ -84,16 +84,16 @@ impl Tables {
         Ok(found.id)
     }
 
-    /// Fails if a new table has too few write units for the planned commits. The size of commits was decided when the
-    /// lanes were claimed, before the table existed. The next attempt knows the table's units. `known` is the write
-    /// capacity that was known before this table was created.
+    /// Fails if a new table has too few write units for full-size commits. The commit size was chosen when the lanes
+    /// were claimed, before the table existed. After this error, the next session chooses a size that fits the table.
+    /// `known` is the write capacity that was known before the table was created; if it is set, the check passes.
     fn refuse_if_smaller(&self, known: Option<i64>) -> Result<()> {
         let units = self.access.write_units().filter(|_| known.is_none());
-        match units.filter(|units| fitting(Some(*units)) != fitting(None)) {
+        match units.filter(|units| commit_limits(Some(*units)) != commit_limits(None)) {
             None => Ok(()),
             Some(units) => Err(Error::transient(format!(
-                "create table {}: it now exists, but allows only {units} write units a second; the copy starts again \
-                 with smaller commits",
+                "cannot write full-size commits: table {} allows only {units} write units a second; the copy starts \
+                 again with smaller commits",
                 self.access.table()
             ))),
         }
@@ -105,14 +105,14 @@ impl Records for Tables {
     type Proof = Option<String>;
     type Lane = DynamoLane;
 
-    fn place(&self) -> Place<'_> {
+    fn target(&self) -> Target<'_> {
         let options = self.access.options();
         let (name, layout, stream) = (&options.table, options.layout, &options.stream);
-        Place { name, word: "table", key: "table_name", layout, stream }
+        Target { name, noun: "table", key: "table_name", layout, stream }
     }
 
     fn limits(&self) -> Limits {
-        let (changes, bytes) = fitting(self.access.write_units());
+        let (changes, bytes) = commit_limits(self.access.write_units());
         Limits { changes, bytes, stage: false, in_flight: 1 }
     }
 
@@ -120,17 +120,17 @@ impl Records for Tables {
     /// described it.
     async fn open(&self, create: bool) -> Result<()> {
         if create {
-            create::own(&self.access).await?;
+            create::checkpoint_table(&self.access).await?;
         }
         let mut id = self.find().await?;
         if create && !self.is_raw() {
-            id = create::data(&self.access, &Shape::teleport(None)).await?;
+            id = create::data_table(&self.access, &Shape::teleport(None)).await?;
         }
         *self.id() = id;
         Ok(())
     }
 
-    async fn read(&self, stream: &StreamId) -> Result<Option<Known<Own>>> {
+    async fn read(&self, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
         inspect::read(&self.access, stream).await
     }
 
@@ -139,27 +139,27 @@ impl Records for Tables {
     }
 
     fn is_replaced(&self, own: &Own) -> bool {
-        own.lacks(&self.id())
+        own.is_other_table(&self.id())
     }
 
     async fn claim(
         self: &Arc<Self>,
         claim: &Claim,
         takeover: Takeover,
-        known: Option<Known<Own>>,
+        stored: Option<StoredStream<Own>>,
         holder: Option<Option<String>>,
     ) -> Result<Option<Claimed<DynamoLane>>> {
         self.stream.get_or_init(|| claim.stream.clone());
         let id = self.id().clone();
-        claim::claim(&self.access, claim, &takeover, known, id, holder.flatten()).await
+        claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
     }
 
-    async fn beat(&self, stream: &StreamId, lane: u16, known: &Known<Own>) -> Result<()> {
-        claim::beat(&self.access, stream, lane, known).await
+    async fn heartbeat(&self, stream: &StreamId, lane: u16, stored: &StoredStream<Own>) -> Result<()> {
+        claim::heartbeat(&self.access, stream, lane, stored).await
     }
 
-    async fn forget(&self, stream: &StreamId, known: &Known<Own>) -> Result<bool> {
-        claim::forget(&self.access, stream, known).await
+    async fn forget(&self, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+        claim::forget(&self.access, stream, stored).await
     }
 
     async fn create_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
@@ -168,7 +168,7 @@ impl Records for Tables {
         }
         let known = self.access.write_units();
         for table in tables {
-            let id = create::data(&self.access, &Shape::decode(&table.shape)?).await?;
+            let id = create::data_table(&self.access, &Shape::decode(&table.shape)?).await?;
             if let Some(stream) = self.stream.get() {
                 claim::note_table(&self.access, stream, &id).await?;
             }
@@ -178,7 +178,7 @@ impl Records for Tables {
 
     async fn check_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
         for table in tables.iter().filter(|_| self.is_raw()) {
-            create::find_data(&self.access, &Shape::decode(&table.shape)?).await?;
+            create::find_data_table(&self.access, &Shape::decode(&table.shape)?).await?;
         }
         Ok(())
     }

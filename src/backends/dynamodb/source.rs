@@ -1,4 +1,4 @@
-//! The control side of a source: finds its head and where a new stream begins, and opens the stream.
+//! Implements [`Source`] for a table: finds the head, pins the start of a new pipeline, and opens the table's stream.
 
 use std::sync::Arc;
 
@@ -31,17 +31,16 @@ impl DynamoSource {
 }
 
 impl Source for DynamoSource {
-    crate::without!(kept, keep, strained);
+    crate::without!(kept, keep, is_near_limit);
 
     /// Waits until the running tail has caught up, because DynamoDB does not report where an open shard ends. Returns
-    /// an empty checkpoint if this process has no tail and will not open one.
+    /// an empty checkpoint if this process does not follow the stream.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             if let Some(head) = self.shared.head().await? {
                 return Ok(head);
             }
-            let access = self.streams.access();
-            describe::present(access, access.table()).await?;
+            describe::present(self.streams.access()).await?;
             Ok(Checkpoint::default())
         })
     }
@@ -61,7 +60,7 @@ impl Source for DynamoSource {
         })
     }
 
-    fn concern(&self) -> Option<String> {
-        self.shared.concern()
+    fn problem(&self) -> Option<String> {
+        self.shared.problem()
     }
 }

@@ -35,8 +35,8 @@ pub struct DynamoStore {
     reader: Reader,
     /// The description of a table in Teleport's layout, which is always the same.
     teleport: Arc<Table>,
-    /// The last description of a raw table. It stays the same if only the table's units have changed, because auto
-    /// scaling changes them all the time.
+    /// The cached description of a raw table. It is kept if only the table's capacity has changed, because auto scaling
+    /// changes the capacity all the time.
     described: Mutex<Option<Arc<Table>>>,
 }
 
@@ -53,18 +53,14 @@ impl DynamoStore {
     /// Returns the table, if it exists. Requests only its description.
     async fn table(&self) -> Result<Option<Arc<Table>>> {
         let access = &self.reader.access;
-        let found = match access.options().role {
-            Role::Source => Some(describe::present(access, access.table()).await?),
-            Role::Sink => describe::describe(access, access.table()).await?,
-        };
-        let Some(found) = found else { return Ok(None) };
+        let Some(found) = describe::by_role(access).await? else { return Ok(None) };
         match self.layout() {
             Layout::Teleport => {
                 refuse_unless_teleport(access.table(), &found)?;
                 Ok(Some(Arc::clone(&self.teleport)))
             }
             Layout::Raw => {
-                let expiry = describe::expiry(access, access.table()).await?;
+                let expiry = describe::expiry(access).await?;
                 self.described(&Shape { expiry, ..found.shape }).map(Some)
             }
         }
@@ -97,7 +93,7 @@ impl DynamoStore {
     }
 
     async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
-        let after = after.boundary().ok_or_else(|| Error::bug("scan items: the range was already read to its end"))?;
+        let after = after.boundary().ok_or_else(|| Error::bug("cannot scan a range that was read to its end"))?;
         let last = match self.layout() {
             Layout::Teleport => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
             Layout::Raw => self.fill_segment(range, after, &mut batch, fill_bytes).await?,
@@ -108,16 +104,16 @@ impl DynamoStore {
 
     async fn fill_keys(&self, range: &Range, after: &[u8], batch: &mut Batch, fill_bytes: usize) -> Result<Position> {
         let index = batch.table(&range.table);
-        let (from, to) = bounds(&range.name).and_then(|(from, to)| layout::between(&from, &to)).ok_or_else(not_ours)?;
-        let (behind, _) = layout::between(after, b"").ok_or_else(not_ours)?;
+        let (from, to) = bounds(&range.name).and_then(|(from, to)| layout::between(&from, &to)).ok_or_else(mismatch)?;
+        let (start_after, _) = layout::between(after, b"").ok_or_else(mismatch)?;
         // If `after` is empty or before the range, the scan starts at the beginning of the range.
-        let mut behind = Some(behind).filter(|behind| !after.is_empty() && *behind >= from);
-        if behind.as_ref().is_some_and(|behind| *behind >= to) {
+        let mut start_after = Some(start_after).filter(|start_after| !after.is_empty() && *start_after >= from);
+        if start_after.as_ref().is_some_and(|start_after| *start_after >= to) {
             return Ok(Position::End);
         }
         loop {
             let wanted = fill_bytes.saturating_sub(batch.bytes());
-            let (items, more) = self.reader.query(&from, &to, behind.as_deref(), wanted).await?;
+            let (items, more) = self.reader.query(&from, &to, start_after.as_deref(), wanted).await?;
             let mut last = None;
             for item in &items {
                 let path = item.get(layout::PATH).and_then(|path| path.as_s().ok());
@@ -128,7 +124,7 @@ impl DynamoStore {
                 if let Some(key) = self.reader.push(&Keys::Teleport, item, batch, index, |_| None)? {
                     last = Some(key);
                 }
-                behind = path.cloned();
+                start_after = path.cloned();
             }
             if more.is_none() {
                 return Ok(Position::End);
@@ -148,15 +144,15 @@ impl DynamoStore {
     ) -> Result<Position> {
         let index = batch.table(&range.table);
         batch.steps = Steps::Cursor;
-        let (segment, of) = segment_of(&range.name).ok_or_else(not_ours)?;
+        let (segment, of) = segment_of(&range.name).ok_or_else(mismatch)?;
         let keys = Keys::of(Layout::Raw, &range.table)?;
-        let (mut number, mut behind) = match parse_cursor(after)? {
+        let (mut number, mut start_after) = match parse_cursor(after)? {
             Some((number, key)) => (number, Some(keys.attributes(key)?)),
             None => (0, None),
         };
         loop {
             let wanted = fill_bytes.saturating_sub(batch.bytes());
-            let (items, more) = self.reader.scan(segment, of, behind.take(), wanted).await?;
+            let (items, more) = self.reader.scan(segment, of, start_after.take(), wanted).await?;
             let mut last = None;
             for item in &items {
                 number += 1;
@@ -170,7 +166,7 @@ impl DynamoStore {
             if let Some(last) = last.filter(|_| is_full(batch, fill_bytes)) {
                 return Ok(Position::at(last));
             }
-            behind = Some(more);
+            start_after = Some(more);
         }
     }
 
@@ -188,9 +184,9 @@ impl DynamoStore {
         let items = match self.items(&keys, wanted).await {
             // A table that was not created yet holds nothing.
             Err(_) if self.reader.access.options().role == Role::Sink && self.table().await?.is_none() => Vec::new(),
-            // If the table was replaced by one with another key, `find_data` returns an error that says so.
+            // If the table was replaced by one with another key, `find_data_table` returns an error that says so.
             Err(error) if self.layout() == Layout::Raw => {
-                create::find_data(&self.reader.access, &Shape::decode(&table.shape)?).await?;
+                create::find_data_table(&self.reader.access, &Shape::decode(&table.shape)?).await?;
                 return Err(error);
             }
             found => found?,
@@ -218,14 +214,14 @@ impl Store for DynamoStore {
                 return Ok(());
             }
             self.table().await?;
-            match self.reader.has_teleport_items().await? {
-                false => Err(Error::config(format!(
-                    "copy table {}: it holds no Teleport items; set `table_name` to the table in Teleport's own \
-                     configuration",
-                    options.table
-                ))),
-                true => Ok(()),
+            if self.reader.has_teleport_items().await? {
+                return Ok(());
             }
+            Err(Error::config(format!(
+                "cannot copy table {}: it holds no Teleport items; set `table_name` to the table in Teleport's own \
+                 configuration",
+                options.table
+            )))
         })
     }
 
@@ -243,7 +239,7 @@ impl Store for DynamoStore {
                 Layout::Teleport => bounds(name).is_some(),
                 Layout::Raw => segment_of(name).is_some(),
             };
-            let table = self.table().await?.filter(|_| known).ok_or_else(not_ours)?;
+            let table = self.table().await?.filter(|_| known).ok_or_else(mismatch)?;
             Ok(Range { name: name.to_owned(), table })
         })
     }
@@ -261,14 +257,14 @@ impl Store for DynamoStore {
 pub fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result<()> {
     if found.has_legacy_layout {
         return Err(Error::config(format!(
-            "open table {name}: it has the layout of Teleport before 2018, which Teleport itself refuses now; to \
-             convert it, start the newest Teleport version that still converts it"
+            "cannot open table {name}: it has Teleport's layout from before 2018, which Teleport itself now refuses; \
+             convert the table by starting the newest Teleport version that can still migrate it"
         )));
     }
     if !found.shape.has_key_of(&Shape::teleport(None)) {
         return Err(Error::config(format!(
-            "open table {name}: its key is {}, but that of a Teleport table is {}; to copy any other table, set \
-             `layout: raw`",
+            "cannot open table {name}: its key is {}, but that of a Teleport table is {}; to copy any other table, \
+             set `layout: raw`",
             found.shape.key(),
             Shape::teleport(None).key()
         )));
@@ -291,14 +287,14 @@ fn parse_cursor(cursor: &[u8]) -> Result<Option<(u64, &[u8])>> {
     if cursor.is_empty() {
         return Ok(None);
     }
-    let (number, key) = cursor.split_at_checked(DIGITS).ok_or_else(not_ours)?;
-    let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(not_ours)?;
+    let (number, key) = cursor.split_at_checked(DIGITS).ok_or_else(mismatch)?;
+    let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(mismatch)?;
     Ok(Some((number, key)))
 }
 
-fn not_ours() -> Error {
+fn mismatch() -> Error {
     // The error does not quote the checkpoint, because it contains keys.
-    Error::corrupt("continue a copy: its checkpoint does not match the table")
+    Error::corrupt("cannot continue a copy: its checkpoint does not match the table")
 }
 
 #[cfg(test)]

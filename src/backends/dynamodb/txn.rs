@@ -11,7 +11,7 @@ use aws_sdk_dynamodb::types::{AttributeValue, Delete, Put, TransactWriteItem};
 use super::body::{self, Attributes};
 use super::fault::IndexMismatch;
 use super::item::View;
-use super::layout::{Keys, holds};
+use super::layout::{Keys, can_store};
 use crate::error::{Error, Result};
 use crate::model::{Changes, Layout, Micros, Op, Row, shown};
 
@@ -23,7 +23,7 @@ pub const LARGEST: usize = 400 << 10;
 pub enum Action {
     /// Deletes the item with this key.
     Delete(Attributes),
-    /// Writes this item, in place of an older one.
+    /// Writes this item, and replaces any item with the same key.
     Put(Attributes),
 }
 
@@ -32,7 +32,7 @@ pub enum Action {
 pub struct Coalesced {
     /// What happens to each item, together with the item's name in messages.
     pub items: Vec<(String, Action)>,
-    /// How the table stores its keys. Set only if the table is emptied before these changes.
+    /// Set if the table must be emptied before these changes. Holds the table's key schema.
     pub clears: Option<Keys>,
 }
 
@@ -55,28 +55,28 @@ impl Coalesced {
                 continue;
             }
             // The table cannot hold an item with this key, so there is nothing to delete.
-            if row.op == Op::Delete && layout == Layout::Teleport && !holds(row.key) {
+            if row.op == Op::Delete && layout == Layout::Teleport && !can_store(row.key) {
                 continue;
             }
-            let what = what(row, keys, layout, now)?;
+            let action = action_of(row, keys, layout, now)?;
             match index.get(row.key) {
-                Some(&at) => coalesced.items[at].1 = what,
+                Some(&at) => coalesced.items[at].1 = action,
                 None => {
                     index.insert(row.key, coalesced.items.len());
-                    coalesced.items.push((name_of(row, layout), what));
+                    coalesced.items.push((name_of(row, layout), action));
                 }
             }
         }
         if coalesced.clears.is_some() {
-            coalesced.items.retain(|(_, what)| matches!(what, Action::Put(_)));
+            coalesced.items.retain(|(_, action)| matches!(action, Action::Put(_)));
         }
         Ok(coalesced)
     }
 
     /// Appends the actions that make these changes in `table`.
     pub fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
-        for (_, what) in &self.items {
-            out.push(match what {
+        for (_, action) in &self.items {
+            out.push(match action {
                 Action::Put(item) => put(table, item.clone())?,
                 Action::Delete(key) => delete(table, key.clone())?,
             });
@@ -87,7 +87,7 @@ impl Coalesced {
 
 /// Returns the name of an item for messages.
 fn name_of(row: Row<'_>, layout: Layout) -> String {
-    // A raw key is not text, so its beginning cannot be shown.
+    // A raw key is binary, so the name shows only its hash.
     if layout == Layout::Raw { shown("item", row.key) } else { format!("item {}", shown(&row.table.name, row.key)) }
 }
 
@@ -105,16 +105,14 @@ pub fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
 
 /// Returns the error for an action whose builder lacks a required field.
 pub fn incomplete() -> Error {
-    Error::bug("write changes: an action is incomplete")
+    Error::bug("cannot write changes: an action is incomplete")
 }
 
-fn what(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<Action> {
+fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<Action> {
     match row.op {
         Op::Delete | Op::Clear => keys.attributes(row.key).map(Action::Delete),
         // A DynamoDB source sends whole items, and driftless completes the rows of other backends before this.
-        Op::Patch => {
-            Err(Error::bug("write changes: DynamoDB accepts only whole items, but a change has only a part of one"))
-        }
+        Op::Patch => Err(Error::bug("cannot write a partial row: DynamoDB accepts only whole items")),
         Op::Put => {
             let mut item = keys.attributes(row.key)?;
             if layout == Layout::Teleport && View::of(row.body)?.expired(now) {
@@ -130,29 +128,27 @@ fn what(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<Action
 /// Returns the error for an item that is larger than DynamoDB allows.
 pub fn too_large(name: &str, size: usize) -> Error {
     Error::rejected(format!(
-        "write {name}: it has about {} KiB, but DynamoDB allows 400 KiB; leave it out with `exclude`, or make it \
-         smaller at the source",
+        "cannot write {name}: it has about {} KiB, but DynamoDB allows 400 KiB; leave it out with `exclude`, or \
+         make it smaller at the source",
         size.div_ceil(1 << 10)
     ))
 }
 
-/// Returns the error for an item that an index of the destination's table refuses. The source can have such an item if
-/// the index was added after it: the service then leaves the item out of the index.
+/// Returns the error for an item that an index of the destination's table refuses. The source can hold such an item if
+/// the item is older than the index: DynamoDB then only leaves it out of the index.
 pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
-        Some(IndexMismatch { index, attribute, .. }) => {
-            format!("index {index} does not accept its value of `{attribute}`")
-        }
+        Some(found) => format!("index {} does not accept its value of `{}`", found.index, found.attribute),
         None => "an index does not accept the item".to_owned(),
     };
     Error::rejected(format!(
-        "write {name}: {index}; remove that index from the destination's table, and add it again when the first copy \
-         is complete; an index that is added later skips such items"
+        "cannot write {name}: {index}; remove that index from the destination's table, and add it again when the \
+         first copy is complete; an index that is added later skips such items"
     ))
 }
 
-/// Finds the action whose item an index refuses, for an error that does not name the item. `wanted` is what the index
-/// requires.
+/// Returns the position in `actions` of the first item that an index refuses, because DynamoDB's error does not name
+/// the item. `wanted` says which attribute and type the index requires.
 pub fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
     let is_refused = |value: &AttributeValue| {
         let (kind, empty) = match value {
@@ -205,7 +201,7 @@ mod tests {
         let rows: Vec<_> = rows.iter().map(|(op, key, body)| (*op, key.as_bytes(), body.clone())).collect();
         let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Teleport, NOW)?;
         let path = |item: &Attributes| item["FullPath"].as_s().unwrap().clone();
-        let say = |(_, what): &(String, Action)| match what {
+        let say = |(_, action): &(String, Action)| match action {
             Action::Delete(key) => format!("{} goes", path(key)),
             Action::Put(item) => {
                 let value = item["Value"].as_b().unwrap().as_ref().to_vec();

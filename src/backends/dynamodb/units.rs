@@ -15,10 +15,10 @@ pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
     Ok(Some(item.iter().map(|(name, value)| body::size(name, value)).sum()))
 }
 
-/// Whether a row of any backend fits into an item, without measuring it. A body of up to half the size limit always
-/// fits, because the conversion adds far less than that.
+/// Whether a row of any backend is certain to fit into an item. A quick check: a body of up to half the size limit
+/// always fits, because the conversion adds far less than that.
 pub fn surely_fits(key: &[u8], body: &[u8]) -> bool {
-    body.len() <= LARGEST / 2 && layout::holds(key)
+    body.len() <= LARGEST / 2 && layout::can_store(key)
 }
 
 /// Whether DynamoDB accepts an item of `size` bytes.

@@ -10,13 +10,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::ProvideErrorMetadata;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
-use aws_sdk_dynamodb::types::{CancellationReason, ConditionCheck, TransactWriteItem};
+use aws_sdk_dynamodb::types::{
+    CancellationReason, ConditionCheck, ReturnValuesOnConditionCheckFailure, TransactWriteItem,
+};
 
+use super::body::Attributes;
 use super::change::Change;
 use super::connect::{Access, is_transient};
-use super::fault::{Cause, IndexMismatch, cause, of_cause, of_code};
+use super::fault::{Cause, IndexMismatch, cause, of_cause, of_reason};
 use super::layout::Keys;
 use super::ledger::{self, PositionWrites, n};
 use super::sink::ACTIONS;
@@ -46,7 +50,7 @@ pub struct DynamoLane {
     stream: String,
     /// The sort key of the lane's record.
     lane: String,
-    /// The name of the lane's division, see [`super::ledger`]. It is part of the sort keys of the lane's records.
+    /// The name of the lane's generation (division), see [`super::ledger`]. The sort keys of its records contain it.
     division: String,
     number: u16,
     epoch: u64,
@@ -72,7 +76,7 @@ impl Positions {
 impl Lane for DynamoLane {
     type Positions = Positions;
 
-    fn after(&self, before: &Positions, commit: &Commit) -> Positions {
+    fn positions_after(&self, before: &Positions, commit: &Commit) -> Positions {
         let (mut checkpoint, mut ahead) = (before.checkpoint.clone(), before.ahead.clone());
         checkpoint.retain(|partition| !commit.forget.contains(partition));
         checkpoint.merge(&commit.upto);
@@ -85,7 +89,7 @@ impl Lane for DynamoLane {
     async fn send(&self, commit: &Commit, Positions { writes, .. }: &Positions) -> Result<Answer> {
         let layout = self.access.options().layout;
         let coalesced = Coalesced::of(&commit.changes, layout, wall_clock()?)?;
-        let before = commit.number.checked_sub(1).ok_or_else(|| Error::bug("commits are counted from 1"))?;
+        let before = commit.number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         if let Some(keys) = &coalesced.clears {
             let answer = self.clear(keys, before).await?;
             if answer != Answer::Applied {
@@ -112,18 +116,12 @@ impl Lane for DynamoLane {
         self.transact(actions, &name).await
     }
 
-    async fn look(&self) -> Result<Answer> {
-        let answer = self
-            .access
-            .send("read the record of a lane", |client| {
-                let request = client
-                    .get_item()
-                    .table_name(&self.access.options().checkpoints)
-                    .set_key(Some(ledger::key(&self.stream, &self.lane)))
-                    .consistent_read(true);
-                async move { request.send().await }
-            })
-            .await?;
+    async fn read_state(&self) -> Result<Answer> {
+        let get = |client: Client| {
+            let request = client.get_item().table_name(&self.access.options().checkpoints);
+            request.set_key(Some(ledger::key(&self.stream, &self.lane))).consistent_read(true).send()
+        };
+        let answer = self.access.send("read the record of a lane", get).await?;
         answer.item.map_or(Ok(Answer::Gone), |item| self.read(&item))
     }
 }
@@ -136,7 +134,7 @@ impl DynamoLane {
     }
 
     /// Reads from the lane's record `item` whether this writer still owns the lane, and the number of its last commit.
-    fn read(&self, item: &super::body::Attributes) -> Result<Answer> {
+    fn read(&self, item: &Attributes) -> Result<Answer> {
         let lane = ledger::Lane::read(item)?;
         Ok(if lane.epoch == self.epoch { Answer::At(lane.number) } else { Answer::Superseded })
     }
@@ -150,7 +148,7 @@ impl DynamoLane {
             "the source's table was emptied; deleting all items of the destination's table, in several transactions"
         );
         loop {
-            let found = self.some_keys(keys).await?;
+            let found = self.keys_to_delete(keys).await?;
             if found.is_empty() {
                 return Ok(Answer::Applied);
             }
@@ -162,9 +160,7 @@ impl DynamoLane {
                 .expression_attribute_names("#number", "Number")
                 .expression_attribute_values(":before", n(before))
                 .expression_attribute_values(":epoch", n(self.epoch))
-                .return_values_on_condition_check_failure(
-                    aws_sdk_dynamodb::types::ReturnValuesOnConditionCheckFailure::AllOld,
-                )
+                .return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld)
                 .build()
                 .map_err(|_| incomplete())?;
             let mut actions = vec![TransactWriteItem::builder().condition_check(check).build()];
@@ -178,24 +174,21 @@ impl DynamoLane {
         }
     }
 
-    async fn some_keys(&self, keys: &Keys) -> Result<Vec<super::body::Attributes>> {
-        let names: Vec<String> = keys.names().into_iter().map(str::to_owned).collect();
+    /// Returns the keys of at most [`CLEARED`] items. An empty result means that nothing is left to delete.
+    async fn keys_to_delete(&self, keys: &Keys) -> Result<Vec<Attributes>> {
+        let names = keys.names();
+        let placeholders: Vec<_> = (0..names.len()).map(|index| format!("#k{index}")).collect();
         let limit = i32::try_from(CLEARED).unwrap_or(1);
-        let mut start = None;
+        let mut start = None::<Attributes>;
         loop {
-            let answer = self
-                .access
-                .send("find the items to delete", |client| {
-                    let mut request = client.scan().table_name(self.access.table()).consistent_read(true).limit(limit);
-                    for (index, name) in names.iter().enumerate() {
-                        request = request.expression_attribute_names(format!("#k{index}"), name);
-                    }
-                    let names: Vec<_> = (0..names.len()).map(|index| format!("#k{index}")).collect();
-                    let request =
-                        request.projection_expression(names.join(", ")).set_exclusive_start_key(start.clone());
-                    async move { request.send().await }
-                })
-                .await?;
+            let scan = |client: Client| {
+                let mut request = client.scan().table_name(self.access.table()).consistent_read(true).limit(limit);
+                for (placeholder, name) in placeholders.iter().zip(&names) {
+                    request = request.expression_attribute_names(placeholder, *name);
+                }
+                request.projection_expression(placeholders.join(", ")).set_exclusive_start_key(start.clone()).send()
+            };
+            let answer = self.access.send("find the items to delete", scan).await?;
             let mut found = answer.items.unwrap_or_default();
             // An item without a key of this layout belongs to another program.
             found.retain(|item| matches!(keys.key(item), Ok(Some(_))));
@@ -226,8 +219,8 @@ impl DynamoLane {
             let found = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(canceled)) => {
                     match self.judge(canceled.cancellation_reasons(), name).await? {
-                        Judged::Refused(answer) => return Ok(answer),
-                        Judged::Later(cause) => cause,
+                        Verdict::Refused(answer) => return Ok(answer),
+                        Verdict::Retry(cause) => cause,
                     }
                 }
                 _ => cause(&error),
@@ -236,10 +229,8 @@ impl DynamoLane {
                 // The service refuses the whole request, and does not name the item.
                 let wanted = error.as_service_error().and_then(|error| IndexMismatch::read(error.message()?));
                 let at = wanted.as_ref().and_then(|wanted| txn::refused(&actions, self.access.table(), wanted));
-                return Err(txn::index_mismatch(
-                    &at.map_or_else(|| "an item of this commit".to_owned(), name),
-                    wanted.as_ref(),
-                ));
+                let item = at.map_or_else(|| "an item of this commit".to_owned(), name);
+                return Err(txn::index_mismatch(&item, wanted.as_ref()));
             }
             if found == Cause::Throttled {
                 self.access.writes().throttled();
@@ -249,53 +240,46 @@ impl DynamoLane {
             }
             if left == 0 {
                 // If the transaction was canceled, `found` is the reason, which says more than `error`.
-                let is_own = found == cause(&error);
-                let told = || of_cause(&self.access.at(ATTEMPT), found);
-                return Err(if is_own { self.access.fault(ATTEMPT, &error) } else { told() });
+                let of_found = || of_cause(&self.access.at(ATTEMPT), found);
+                return Err(if found == cause(&error) { self.access.fault(ATTEMPT, &error) } else { of_found() });
             }
             backoff.wait().await;
         }
-        Err(Error::bug(format!("{ATTEMPT}: no attempt was made")))
+        Err(Error::bug(format!("cannot {ATTEMPT}: no attempt was made")))
     }
 
     /// Decides what to do about a canceled transaction, by its `reasons`.
-    async fn judge(&self, reasons: &[CancellationReason], name: &(dyn Fn(usize) -> String + Sync)) -> Result<Judged> {
+    async fn judge(&self, reasons: &[CancellationReason], name: &(dyn Fn(usize) -> String + Sync)) -> Result<Verdict> {
         let mut later = Cause::Canceled;
         for (index, reason) in reasons.iter().enumerate() {
-            let code = reason.code().unwrap_or("None");
-            let cause = of_code(code, reason.message().unwrap_or_default());
+            let Some(cause) = of_reason(reason) else { continue };
             match cause {
-                _ if code == "None" => {}
                 Cause::ConditionFailed if index == 0 => {
-                    return Ok(Judged::Refused(match reason.item() {
+                    return Ok(Verdict::Refused(match reason.item() {
                         Some(item) => self.read(item)?,
-                        None => self.look().await?,
+                        None => self.read_state().await?,
                     }));
-                }
-                Cause::TooLarge => {
-                    let told = of_cause(ATTEMPT, cause);
-                    return Err(told.during(format!("write {}", name(index))));
                 }
                 Cause::IndexMismatch => {
                     let wanted = reason.message().and_then(IndexMismatch::read);
                     return Err(txn::index_mismatch(&name(index), wanted.as_ref()));
                 }
                 cause if is_transient(cause) => later = cause,
-                cause => return Err(of_cause(ATTEMPT, cause).during(format!("write {}", name(index)))),
+                cause => return Err(of_cause(&format!("write {}", name(index)), cause)),
             }
         }
-        Ok(Judged::Later(later))
+        Ok(Verdict::Retry(later))
     }
 }
 
 /// What to do about a canceled transaction.
-enum Judged {
+enum Verdict {
     Refused(Answer),
-    Later(Cause),
+    Retry(Cause),
 }
 
 fn wall_clock() -> Result<Micros> {
     let since = std::time::SystemTime::UNIX_EPOCH.elapsed();
     let micros = since.ok().and_then(|since| Micros::try_from(since.as_micros()).ok());
-    micros.ok_or_else(|| Error::config("read this machine's clock: it shows a time before 1970; correct it"))
+    micros.ok_or_else(|| Error::config("cannot read this machine's clock: it shows a time before 1970; correct it"))
 }

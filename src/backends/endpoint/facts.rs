@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{Finding, Level};
+use crate::model::Finding;
 
 /// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that NTP sets
 /// differ by less than one second, and Teleport's shortest leases last for half a minute.
@@ -31,24 +31,20 @@ pub struct Facts {
 }
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
-pub fn concerns(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
-    let mut found = Vec::new();
-    found.extend(clock(source).map(|finding| ("src", finding)));
-    found.extend(clock(sink).map(|finding| ("dst", finding)));
-    found.extend(encodings(source, sink).map(|finding| ("dst", finding)));
-    found.extend(lacking(source, sink).map(|finding| ("dst", finding)));
-    found.extend(expiries(source, sink).map(|finding| ("dst", finding)));
-    found
+pub fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
+    let of_sink = [clock(sink), encodings(source, sink), missing_objects(source, sink), expiries(source, sink)];
+    let of_sink = of_sink.into_iter().flatten().map(|finding| ("dst", finding));
+    clock(source).map(|finding| ("src", finding)).into_iter().chain(of_sink).collect()
 }
 
-fn clock(place: &Facts) -> Option<Finding> {
-    let ahead = place.clock_ahead.filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
+fn clock(side: &Facts) -> Option<Finding> {
+    let ahead = side.clock_ahead.filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
     let way = if ahead > 0 { "ahead of" } else { "behind" };
     let what = format!(
-        "the server's clock is {} s {way} this machine's clock, by which driftless decides what has expired",
+        "the server's clock is {} s {way} this machine's; driftless judges expiries by this machine's clock",
         ahead.abs()
     );
-    Some(Finding::new(Level::Warning, what, "synchronize both clocks, for example with NTP"))
+    Some(Finding::warning(what, "synchronize both clocks, for example with NTP"))
 }
 
 fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
@@ -56,7 +52,7 @@ fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
     if from == to || to == "SQL_ASCII" {
         return None;
     }
-    let (what, mend) = match (from, to) {
+    let (what, advice) = match (from, to) {
         ("SQL_ASCII", _) => (
             format!(
                 "the source's encoding is SQL_ASCII, which allows any bytes; the destination's is {to}, which refuses \
@@ -73,27 +69,26 @@ fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
             "create the destination database with `encoding 'UTF8' template template0`",
         ),
     };
-    Some(Finding::new(Level::Warning, what, mend))
+    Some(Finding::warning(what, advice))
 }
 
-fn lacking(source: &Facts, sink: &Facts) -> Option<Finding> {
-    let mut sorts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+fn missing_objects(source: &Facts, sink: &Facts) -> Option<Finding> {
+    let mut by_type: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for object in source.objects.iter().filter(|object| !sink.objects.contains(object)) {
-        sorts.entry(&object.0).or_default().push(&object.1);
+        by_type.entry(&object.0).or_default().push(&object.1);
     }
-    let told = sorts.iter().map(|(sort, names)| {
+    let counts = by_type.iter().map(|(kind, names)| {
         let more = if names.len() > MAX_NAMED { ", …" } else { "" };
-        let (some, many) = (names[..names.len().min(MAX_NAMED)].join(", "), if names.len() == 1 { "" } else { "s" });
-        format!("{} {sort}{many} ({some}{more})", names.len())
+        let (some, plural) = (names[..names.len().min(MAX_NAMED)].join(", "), if names.len() == 1 { "" } else { "s" });
+        format!("{} {kind}{plural} ({some}{more})", names.len())
     });
-    let told: Vec<String> = told.collect();
-    let what = || format!("the destination lacks objects that the source has: {}", told.join(", "));
-    (!told.is_empty()).then(|| Finding::new(Level::Warning, what(), LOAD_SCHEMA))
+    let what = format!("the destination lacks objects that the source has: {}", counts.collect::<Vec<_>>().join(", "));
+    (!by_type.is_empty()).then(|| Finding::warning(what, LOAD_SCHEMA))
 }
 
 /// Warns if items expire on one side only.
 fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
-    let (what, mend) = match (source.expiry.as_ref()?, sink.expiry.as_ref()?) {
+    let (what, advice) = match (source.expiry.as_ref()?, sink.expiry.as_ref()?) {
         (from, to) if from == to => return None,
         (Some(from), None) => (
             format!("items expire by attribute `{from}` in the source, but never in the destination"),
@@ -108,7 +103,7 @@ fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
             "turn that expiry off with `aws dynamodb update-time-to-live`",
         ),
     };
-    Some(Finding::new(Level::Warning, what, mend))
+    Some(Finding::warning(what, advice))
 }
 
 #[cfg(test)]
@@ -116,7 +111,7 @@ mod tests {
     use super::*;
 
     fn told(source: &Facts, sink: &Facts) -> Vec<(&'static str, String)> {
-        concerns(source, sink).into_iter().map(|(side, finding)| (side, finding.what)).collect()
+        warnings(source, sink).into_iter().map(|(side, finding)| (side, finding.what)).collect()
     }
 
     #[test]

@@ -28,13 +28,13 @@ impl Endpoint {
 macro_rules! fail {
     ($($method:ident($($argument:ty),*) -> $result:ty;)+) => {
         $(fn $method<'a>(&'a self, $(_: $argument),*) -> Fut<'a, $result> {
-            Box::pin(async { Err(Error::transient("contact the source: it was declared lost")) })
+            Box::pin(async { Err(Error::transient("cannot contact the source: it was declared lost")) })
         })+
     };
 }
 
 impl Source for Lost {
-    crate::without!(repin, keep, concern, strained);
+    crate::without!(repin, keep, problem, is_near_limit);
     fail! {
         head() -> Checkpoint;
         pin() -> Checkpoint;

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use self::facts::Facts;
 pub use self::from_journal::past;
-pub use self::settings::{Manage, Settings, Side, SourceTraits, Wanted, settings_of};
+pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::Topic;
 use crate::convert::Largest;
 use crate::error::{Error, Result};
@@ -36,9 +36,10 @@ pub struct Endpoint {
     pub source: Option<Arc<dyn Source>>,
     /// The destination that changes are written to. `None` if this side is the source.
     pub sink: Option<Arc<dyn Sink>>,
-    /// Reads the current rows of everything that the configuration names.
+    /// Reads the current rows of all tables or keys that the configuration selects.
     pub store: Option<Arc<dyn Store>>,
-    /// Like `store`, but without the tables whose changes the source does not deliver.
+    /// Reads the current rows of only those tables whose changes the source delivers. For PostgreSQL, these are the
+    /// tables in the publication.
     pub followed: Option<Arc<dyn Store>>,
     /// The side's name in messages.
     pub(crate) place: String,
@@ -49,7 +50,7 @@ pub struct Endpoint {
 /// LIMIT: how long a stopping process may clean up at its source.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The problem if [`Endpoint::mirrors`] returns true, and what to do about it.
+/// The message and the advice for two sides that are replicas of each other, see [`Endpoint::mirrors`].
 pub const MIRRORED: (&str, &str) = (
     "`src` and `dst` are replicas of one global table, so AWS would copy every write to `dst` back into `src`",
     "choose a table for `dst` that is not one of these replicas",
@@ -75,17 +76,17 @@ pub(crate) trait Extension: Send + Sync {
         None
     }
 
-    /// Returns which part of the store the side uses, if other pipelines may use other parts.
+    /// Returns the side's table or key prefix, if other pipelines may use other parts of the same store.
     fn part(&self) -> &str {
         ""
     }
 
     /// Whether the side's database exists; only a PostgreSQL destination can lack it. If `make` is set, creates it.
-    fn is_there(&self, _make: bool) -> Fut<'_, bool> {
+    fn has_database(&self, _make: bool) -> Fut<'_, bool> {
         Box::pin(async { Ok(true) })
     }
 
-    /// Returns the destination's size limit in words; `None` if items of other backends cannot exceed it.
+    /// Describes the destination's limit on an item's size, for messages. `None` if the items of every backend fit.
     fn limit(&self) -> Option<&'static str> {
         None
     }
@@ -133,8 +134,8 @@ pub(crate) trait Extension: Send + Sync {
         Box::pin(async { Ok(Facts::default()) })
     }
 
-    /// Opens a store that reads `tables` without asking the source about them. `None` if the side's own store never
-    /// asks the source.
+    /// Opens a store that reads exactly `tables` from the destination, without contacting the source. Returns `None` if
+    /// [`Endpoint::store`] already works without the source.
     fn store_of(&self, _tables: &[Arc<Table>]) -> Result<Option<Arc<dyn Store>>> {
         Ok(None)
     }
@@ -160,10 +161,8 @@ pub(crate) trait Extension: Send + Sync {
     }
 
     fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
-        Box::pin(async {
-            let what = "drop the slot: only a PostgreSQL source has one, so there is nothing to remove";
-            Err(Error::config(what))
-        })
+        let what = "cannot drop the slot: only a PostgreSQL source has one, so there is nothing to remove";
+        Box::pin(async move { Err(Error::config(what)) })
     }
 }
 
@@ -174,7 +173,7 @@ impl Endpoint {
     }
 
     /// Returns the unique identity of the side's store. Two names of one store give the same identity. `None` if the
-    /// store does not tell it, or does not exist yet.
+    /// store has no identity, or does not exist yet.
     ///
     /// # Errors
     /// If the store cannot be reached.
@@ -210,20 +209,21 @@ impl Endpoint {
         })
     }
 
-    /// Whether the destination's database exists. Only PostgreSQL can lack it, and then answers no other request.
+    /// Whether the destination's database exists. Only a PostgreSQL destination can lack its database, and then all
+    /// other requests fail.
     ///
     /// # Errors
     /// If the server cannot be reached.
-    pub fn is_there(&self) -> Fut<'_, bool> {
-        self.extension.is_there(false)
+    pub fn has_database(&self) -> Fut<'_, bool> {
+        self.extension.has_database(false)
     }
 
     /// Creates the destination's database, if the backend needs one before it can answer other requests.
     ///
     /// # Errors
     /// Config if it cannot be created. The message says what the operator must do.
-    pub async fn make(&self) -> Result<()> {
-        self.extension.is_there(true).await.map(drop)
+    pub async fn create_database(&self) -> Result<()> {
+        self.extension.has_database(true).await.map(drop)
     }
 
     /// Returns this store's own limit on the size of an item, if known. Does not include the backend's fixed limit.
@@ -231,7 +231,7 @@ impl Endpoint {
         self.extension.largest()
     }
 
-    /// Returns the destination's size limit in words; `None` if items of other backends cannot exceed it.
+    /// Describes the destination's limit on an item's size, for messages. `None` if the items of every backend fit.
     pub fn limit(&self) -> Option<&'static str> {
         self.extension.limit()
     }
@@ -245,8 +245,8 @@ impl Endpoint {
         self.extension.write_units(key, body)
     }
 
-    /// Asks the server for the limit that [`Endpoint::largest`] returns, if only the server knows it. Each claim of a
-    /// lane does that, too.
+    /// Reads the limit on an item's size from the server, so that [`Endpoint::largest`] can return it. Does nothing if
+    /// the backend has only a fixed limit. Each claim of a lane also reads the limit.
     ///
     /// # Errors
     /// If the server cannot be reached.
@@ -269,8 +269,8 @@ impl Endpoint {
         self.extension.can_find_inbound_stream()
     }
 
-    /// Returns an active stream that copies into this side, if the backend knows of one. Considers only streams whose
-    /// source has the [`Endpoint::identity`] `place`.
+    /// Returns the name of a running stream that copies into this side from another store, if the backend knows of one.
+    /// `place` is the [`Endpoint::identity`] of that other store.
     ///
     /// # Errors
     /// If the server cannot be reached.
@@ -281,13 +281,13 @@ impl Endpoint {
     /// Checks this side, and returns its errors, warnings and notes. Changes nothing.
     ///
     /// # Errors
-    /// Problems of the store are findings, not errors.
+    /// If the check itself fails. Problems that the check finds are returned as findings.
     pub fn findings(&self) -> Fut<'_, Vec<Finding>> {
         self.extension.findings()
     }
 
-    /// Returns data that the configuration seems to include, but that driftless does not copy or cannot compare row by
-    /// row. If `count` is set, compares such data in another way where possible, however long that takes.
+    /// Returns the data that a comparison of rows does not check, such as a table that is not copied or a generated
+    /// column. If `count` is set, also compares that data by other means where possible, which may take long.
     ///
     /// # Errors
     /// If the server cannot be reached.
@@ -322,12 +322,12 @@ impl Endpoint {
         self.extension.server_policy()
     }
 
-    /// Limits the destination's store to `tables`, as the source had them in the past. The store then no longer asks
-    /// the source which tables there are.
+    /// Limits the destination's store to `tables`, which the source had at an earlier time. The store then no longer
+    /// asks the source for its current tables.
     ///
     /// # Errors
     /// Corrupt if the description of a table cannot be read.
-    pub fn only(&mut self, tables: &[Arc<Table>]) -> Result<()> {
+    pub fn limit_to_tables(&mut self, tables: &[Arc<Table>]) -> Result<()> {
         if let Some(store) = self.extension.store_of(tables)? {
             (self.store, self.followed) = (Some(Arc::clone(&store)), Some(store));
         }
@@ -343,7 +343,7 @@ impl Endpoint {
     /// driftless may not remove the slot, returns an error finding with the SQL statement to run.
     ///
     /// # Errors
-    /// Config for a backend that keeps nothing for a stream. Transient while the slot is in use.
+    /// Config if the backend has no slots. Transient while the slot is in use.
     pub fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
         self.extension.drop_slot()
     }

@@ -23,7 +23,7 @@ pub enum Side {
 }
 
 impl fmt::Display for Side {
-    /// Writes the side's name in the configuration.
+    /// Writes the side's configuration key: `src` or `dst`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if *self == Self::Source { "src" } else { "dst" })
     }
@@ -42,14 +42,14 @@ pub struct Manage {
 
 /// What a backend must know about a pipeline to open one of its sides.
 #[derive(Clone, Debug)]
-pub struct Wanted<'a> {
-    /// The pipeline's name. If several pipelines share the source, the source is opened under their leader's name.
+pub struct PipelineOptions<'a> {
+    /// The pipeline's name. If several pipelines share a source, all of them open it under the name of one of them.
     pub name: &'a str,
     /// The settings of the source.
     pub source: &'a dyn Settings,
     /// The settings of the destination.
     pub sink: &'a dyn Settings,
-    /// The directory for local state of `name`.
+    /// The directory for this pipeline's local state: `<state_dir>/<name>`.
     pub state_dir: PathBuf,
     /// Bytes of memory for the changes of the pipeline.
     pub memory: usize,
@@ -63,21 +63,23 @@ pub struct Wanted<'a> {
     pub readers: usize,
     /// Whether a journal always keeps the source's changes.
     pub journaled: bool,
-    /// Whether a journal keeps the source's changes, always or only while the destination is far behind.
+    /// Whether the source's changes may pass through a journal. Unlike `journaled`, this is also true if the pipeline
+    /// switches to a journal only when the destination is far behind.
     pub relayed: bool,
 }
 
 /// What is known about a source before it is opened.
 #[derive(Clone, Debug, Default)]
 pub struct SourceTraits {
-    /// Whether the source forgets its changes after a while, even if a destination still needs them. Then a journal
-    /// keeps them.
+    /// Whether the source deletes old changes even if a destination still needs them. For such a source, driftless
+    /// keeps the changes in a journal by default.
     pub forgets: bool,
     /// Whether each read of the whole source costs money.
     pub is_billed: bool,
-    /// Why the stream cannot have several lanes; `None` if it can. Messages put the text after the word `lanes`.
+    /// The error text for `lanes` above 1, such as "must be 1 for a topic"; `None` if the source allows several lanes.
     pub one_lane: Option<&'static str>,
-    /// The parts of the source that the settings select. The sink records these texts, so their form must never change.
+    /// One text for each table or prefix that the settings select, such as `prefix "/a/"`. The sink records these
+    /// texts, so their form must never change.
     pub extent: Vec<String>,
 }
 
@@ -129,33 +131,33 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     fn equals(&self, other: &dyn Settings) -> bool;
 
     /// If the settings show that both sides are the same store, returns what kind of store it is, such as `table`.
-    fn same_place(&self, other: &dyn Settings) -> Option<&'static str>;
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str>;
 
     /// Returns what is known about the side as a source.
     fn traits(&self) -> SourceTraits;
 
     /// Returns the part of the destination that the stream writes to, such as a prefix; empty if the settings select no
-    /// part. The sink records this text, and refuses the stream if it changes, because the old copy would stay behind.
-    /// So its form must never change.
-    fn written_place(&self, _source: &dyn Settings) -> String {
+    /// part. The sink records this text, so its form must never change. If a later run has another text, the sink
+    /// refuses the stream, because the old copy would stay behind.
+    fn written_part(&self, _source: &dyn Settings) -> String {
         String::new()
     }
 
-    /// Returns the default number of lanes for a destination whose source is read through a journal.
+    /// Returns the number of lanes for this destination, if `lanes` is `auto` and the pipeline uses a journal.
     ///
-    /// Unless a backend overrides this, the default is one lane. If the source orders all changes and the destination
-    /// has transactions, the destination then shows only states that the source had. One lane is fast enough for most
-    /// backends: they accept thousands of changes at a time, or several commits at once.
+    /// The default is one lane, which is fast enough for most backends: they accept thousands of changes at a time, or
+    /// several commits at once. With one lane, the destination shows only states that the source had. That guarantee
+    /// needs a source that orders all changes, and a destination with transactions.
     fn lanes(&self, _source: &dyn Settings) -> u16 {
         1
     }
 
-    /// Returns the keys of `storage:` in `teleport.yaml`, without `type`, with which an auth server uses this store.
+    /// Returns the keys that an auth server needs under `storage:` in `teleport.yaml` to use this store, except `type`.
     /// Contains no password.
     fn storage(&self) -> Vec<(&'static str, Value)>;
 
-    /// Returns the values of the Helm chart `teleport-cluster` that select this store. Empty if the chart has none, and
-    /// takes the section `storage:` instead.
+    /// Returns the values of the Helm chart `teleport-cluster` that select this store. Empty if the chart has no such
+    /// values; then the operator passes the section `storage:` to the chart.
     fn chart_values(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
@@ -164,7 +166,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// Config if the settings are wrong.
-    fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint>;
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint>;
 }
 
 /// Returns `settings` as the type `T` of one backend; `None` if they belong to another backend.

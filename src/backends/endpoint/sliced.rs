@@ -10,8 +10,8 @@ use crate::source::Fut;
 use crate::store::{Range, Store};
 
 impl Endpoint {
-    /// Limits the destination's store to the keys of `slice`. `source` names the tables in the raw layout, because a
-    /// destination cannot ask a topic for them.
+    /// Limits the destination's store to the keys of `slice`. In the raw layout, the store gets its list of tables from
+    /// `source`, because the destination's backend cannot read a topic itself.
     pub fn slice(&mut self, slice: Slice, source: Option<Arc<dyn Store>>) {
         let source = source.filter(|_| self.layout == Layout::Raw);
         self.store = self.store.take().map(|store| {
@@ -22,7 +22,7 @@ impl Endpoint {
     }
 }
 
-/// The store of the whole destination, and the source's tables for which it was opened.
+/// The source's tables, and the store of the whole destination that was opened for them.
 type Inner = (Option<Vec<Arc<Table>>>, Arc<dyn Store>);
 
 struct Sliced {
@@ -53,7 +53,7 @@ impl Sliced {
 }
 
 impl Store for Sliced {
-    // The engine asks only a source for these.
+    // The engine calls these methods only on the store of a source.
     crate::without!(begin, stamp, visible, frozen);
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {

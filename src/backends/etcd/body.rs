@@ -8,8 +8,8 @@
 //! the rest is the value; if Teleport stored it as base64, it is decoded here
 //! ```
 //!
-//! A body is always complete. After a lease was renewed, driftless sends the whole row again, not only the new expiry
-//! time: the row may have expired at the destination (decision 0015).
+//! A body always holds the whole row. After a lease renewal, a new expiry time alone would not be enough: the row may
+//! already have expired at the destination (decision 0015).
 //!
 //! A key expires with its lease, and etcd tells only the whole seconds that a lease has left. So an expiry time here is
 //! up to three seconds late, never early. Two expiry times count as equal if they differ by at most [`SLACK`].
@@ -26,8 +26,8 @@ const HEAD: usize = 21;
 /// The encoded expiry time of a row that never expires.
 const NEVER: Micros = Micros::MAX;
 
-/// Two expiry times count as equal if they differ by at most this many nanoseconds. A time read from etcd may be three
-/// seconds late. In a destination, several keys share a lease, which may end six seconds after a key's own time.
+/// Two expiry times count as equal if they differ by at most this many nanoseconds. An expiry time read from etcd may
+/// be three seconds late. In a destination, keys share leases, so a key may expire another six seconds late.
 pub const SLACK: i128 = 15_000_000_000;
 
 /// A row of etcd without its key.
@@ -54,9 +54,8 @@ impl<'a> Body<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self> {
         let (version, rest) = bytes.split_first().ok_or_else(broken)?;
         if *version != VERSION {
-            return Err(Error::corrupt(format!(
-                "read an etcd body: this version of driftless does not know its format {version}"
-            )));
+            let what = format!("cannot decode an etcd row: this version of driftless does not know format {version}");
+            return Err(Error::corrupt(what));
         }
         let (expires, rest) = rest.split_first_chunk().ok_or_else(broken)?;
         let (revision, rest) = rest.split_first_chunk().ok_or_else(broken)?;
@@ -104,23 +103,23 @@ pub fn from_item(item: &Item, out: &mut Vec<u8>) {
 pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
     let (source, sink) = (Body::decode(source)?, Body::decode(sink)?);
     let nanos = |at: Option<Micros>| at.map(|at| i128::from(at) * 1_000);
-    Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewed(source.granted)))
+    Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewal_slack(source.granted)))
 }
 
-/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. `behind` is an extra tolerance for a
-/// destination time that is too early. `None` means never, and equals only `None`.
-pub fn near(source: Option<i128>, sink: Option<i128>, behind: i128) -> bool {
+/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. The time `sink` may be up to `SLACK +
+/// max_lag` earlier than `source`. `None` means "never expires", and equals only `None`.
+pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
     match (source, sink) {
         (None, None) => true,
-        (Some(source), Some(sink)) => (-SLACK..=SLACK + behind).contains(&(source - sink)),
+        (Some(source), Some(sink)) => (-SLACK..=SLACK + max_lag).contains(&(source - sink)),
         _ => false,
     }
 }
 
-/// Returns how far a destination's expiry time may lag behind the source's, in nanoseconds. Each keep-alive extends the
-/// source's lease to `granted` seconds, but etcd sends no event for it. So driftless reads the lease again while at
-/// least a third of its time is left.
-pub fn renewed(granted: u32) -> i128 {
+/// Returns how far a destination's expiry time may lag behind the source's, in nanoseconds: two thirds of `granted`,
+/// the lease's TTL in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease. It does
+/// so while at least a third of the TTL is left.
+pub fn renewal_slack(granted: u32) -> i128 {
     i128::from(granted) * 1_000_000_000 * 2 / 3
 }
 
@@ -131,7 +130,7 @@ pub fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("decode an etcd row: its data is cut short, or driftless did not write it")
+    Error::corrupt("cannot decode an etcd row: its data is cut short, or driftless did not write it")
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
-use super::connect::{Cluster, Live};
+use super::connect::{Cluster, Connection};
 use super::fault::{Cause, cause};
 use super::layout::Keys;
 use super::ledger;
@@ -23,7 +23,7 @@ const SAMPLE_TIME: Duration = Duration::from_secs(1);
 /// The quota of a member's database in bytes, unless `--quota-backend-bytes` sets another.
 const QUOTA: i64 = 2 << 30;
 
-/// Checks a cluster through each of its peers, and returns what it has found.
+/// Connects to each peer of a cluster, and returns the problems that it finds.
 pub async fn look(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
     if options.insecure {
@@ -36,13 +36,13 @@ pub async fn look(options: &Options) -> Vec<Finding> {
     let mut first = None;
     for peer in &options.peers {
         let alone = Options { peers: vec![peer.clone()], ..options.clone() };
-        match one(&alone).await {
+        match connect(&alone).await {
             Ok((cluster, live)) => {
-                of_member(peer, &live, options.role, &mut found);
+                check_member(peer, &live, options.role, &mut found);
                 match first.replace(live.cluster) {
-                    None => of_keys(&cluster, &live, &mut found).await,
+                    None => check_keys(&cluster, &live, &mut found).await,
                     Some(before) if before != live.cluster => {
-                        let what = format!("{peer} belongs to another cluster than the peer before it in `peers`");
+                        let what = format!("{peer} and the previous entry of `peers` belong to different clusters");
                         found.push(Finding::error(what, "in `peers`, name the members of one cluster only"));
                     }
                     Some(_) => {}
@@ -54,13 +54,13 @@ pub async fn look(options: &Options) -> Vec<Finding> {
     found
 }
 
-async fn one(options: &Options) -> Result<(Cluster, Live)> {
+async fn connect(options: &Options) -> Result<(Cluster, Connection)> {
     let cluster = Cluster::new(options)?;
     let live = cluster.live().await?;
     Ok((cluster, live))
 }
 
-fn of_member(peer: &str, live: &Live, role: Role, found: &mut Vec<Finding>) {
+fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Finding>) {
     if role == Role::Source {
         for defect in live.version.defects() {
             found.push(Finding::warning(
@@ -82,7 +82,7 @@ fn of_member(peer: &str, live: &Live, role: Role, found: &mut Vec<Finding>) {
         ("NOSPACE", "accepts no writes: the quota of a member is used up"),
         ("CORRUPT", "reports that the data of a member is damaged"),
     ] {
-        if health.complaints.iter().any(|complaint| complaint.contains(word)) {
+        if health.problems.iter().any(|problem| problem.contains(word)) {
             found.push(Finding::error(format!("{peer} {what}"), "see `etcdctl alarm list`"));
         }
     }
@@ -100,7 +100,7 @@ fn of_member(peer: &str, live: &Live, role: Role, found: &mut Vec<Finding>) {
     }
 }
 
-async fn of_keys(cluster: &Cluster, live: &Live, found: &mut Vec<Finding>) {
+async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Finding>) {
     let options = cluster.options();
     if options.user.is_some() && !live.logged_in {
         found.push(Finding::warning(
@@ -109,94 +109,89 @@ async fn of_keys(cluster: &Cluster, live: &Live, found: &mut Vec<Finding>) {
         ));
     }
     let reader = Reader::new(cluster);
-    let (from, end) = (reader.keys.first(b""), reader.keys.end(b""));
-    match reader.count(from, end).await {
-        Ok((0, _)) if options.role == Role::Source => found.push(Finding::error(
-            format!("there is no key under {:?}", options.prefix),
-            "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",
-        )),
-        Ok((count, _)) if options.role == Role::Source && !options.journaled => {
-            let takes = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
-            match history(&reader).await {
-                Ok(Some(reaches)) if reaches < takes => found.push(Finding::warning(
-                    format!(
-                        "the journal is off, and the cluster keeps only the last {reaches} s of its history, but a \
-                         copy of {count} keys may take {takes} s; if driftless misses changes, it compares both sides \
-                         again"
-                    ),
-                    "remove `enabled: false` from `journal`, or keep more history (--auto-compaction-retention)",
-                )),
-                Ok(_) => {}
-                Err(error) => found.push(Finding::of_error(&error)),
-            }
-        }
-        Ok(_) => {}
-        Err(error) => found.push(Finding::of_error(&error)),
-    }
+    let or_error = |checked: Result<Option<Finding>>| checked.unwrap_or_else(|error| Some(Finding::of_error(&error)));
+    found.extend(or_error(check_key_count(&reader).await));
     if options.role == Role::Sink {
-        of_neighbours(&reader, found).await;
-        of_writing(cluster, reader.keys.stored(b"/"), found).await;
+        found.extend(or_error(check_prefix(&reader).await));
+        check_writing(cluster, reader.keys.stored(b"/"), found).await;
     }
 }
 
-/// Counts the keys that the prefix may match by accident. For `/app`, that includes `/app-billing/x`, but not `/app/x`.
-async fn neighbours(reader: &Reader) -> Result<u64> {
+/// Checks that the keys can be read. A source must also have keys, and enough history for a first copy.
+async fn check_key_count(reader: &Reader) -> Result<Option<Finding>> {
+    let options = reader.cluster.options();
+    let (count, _) = reader.count(reader.keys.first(b""), reader.keys.end(b"")).await?;
+    if options.role == Role::Source && count == 0 {
+        return Ok(Some(Finding::error(
+            format!("there is no key under {:?}", options.prefix),
+            "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",
+        )));
+    }
+    if options.role == Role::Sink || options.journaled {
+        return Ok(None);
+    }
+    let takes = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
+    let Some(reaches) = history(reader).await?.filter(|reaches| *reaches < takes) else { return Ok(None) };
+    Ok(Some(Finding::warning(
+        format!(
+            "copying {count} keys may take {takes} s, but the cluster keeps only the last {reaches} s of its history; \
+             with the journal off, driftless may miss changes, and must then compare both sides again"
+        ),
+        "remove `enabled: false` from `journal`, or keep more history (--auto-compaction-retention)",
+    )))
+}
+
+/// Warns if the prefix also matches keys that may belong to another program. For the prefix `/app`, such a key is
+/// `/app-billing/x`, but not `/app/x`.
+async fn check_prefix(reader: &Reader) -> Result<Option<Finding>> {
     let prefix = reader.cluster.options().prefix.as_str();
     if reader.keys.layout() != Layout::Raw || prefix.is_empty() || prefix.ends_with('/') {
-        return Ok(0);
+        return Ok(None);
     }
     let below = Keys::new(Layout::Raw, format!("{prefix}/").as_bytes());
     let (all, _) = reader.count(reader.keys.first(b""), reader.keys.end(b"")).await?;
     let (below, _) = reader.count(below.first(b""), below.end(b"")).await?;
     let (itself, _) = reader.count(reader.keys.first(b""), reader.keys.next(b"")).await?;
-    Ok(all.saturating_sub(below + itself))
+    let count = all.saturating_sub(below + itself);
+    let what = format!(
+        "`prefix` {prefix:?} does not end with `/`, so it also covers {count} keys that only begin with the same \
+         characters; in a destination, driftless deletes those that the source lacks"
+    );
+    Ok((count > 0).then(|| Finding::warning(what, "end `prefix` with `/`, unless you want these keys in the copy")))
 }
 
-/// Adds a warning about the keys that [`neighbours`] counts: they may belong to another program.
-async fn of_neighbours(reader: &Reader, found: &mut Vec<Finding>) {
-    match neighbours(reader).await {
-        Ok(0) => {}
-        Ok(count) => found.push(Finding::warning(
-            format!(
-                "`prefix` {:?} does not end with `/`, so it also covers {count} keys that only begin with the same \
-                 characters; in a destination, driftless deletes those that the source lacks",
-                reader.cluster.options().prefix
-            ),
-            "end `prefix` with `/`, unless you want these keys in the copy",
-        )),
-        Err(error) => found.push(Finding::of_error(&error)),
-    }
-}
-
-/// Returns how many seconds the cluster's history reaches back, at the current write rate. `None` if nothing was ever
-/// compacted, or nothing is written. etcd does not report its history's length, so this searches for the oldest
+/// Estimates how many seconds of history the cluster keeps, at the current write rate. Returns `None` if the cluster
+/// has never compacted, or is idle. etcd does not report its history's length, so this function searches for the oldest
 /// readable revision.
 async fn history(reader: &Reader) -> Result<Option<u64>> {
     const ATTEMPT: &str = "find out how far back the history reaches";
     let (_, newest) = reader.newest().await?;
     // The newest revision known to be compacted, and the oldest known to be readable.
-    let (mut gone, mut kept) = (0, newest);
-    while kept - gone > 1 {
-        let next = i64::midpoint(gone, kept);
-        match reader.look_at(ATTEMPT, next).await? {
-            Ok(()) => kept = next,
-            Err(error) if cause(&error) == Cause::Compacted => gone = next,
+    let (mut compacted, mut readable) = (0, newest);
+    while readable - compacted > 1 {
+        let next = i64::midpoint(compacted, readable);
+        match reader.probe_revision(ATTEMPT, next).await? {
+            Ok(()) => readable = next,
+            Err(error) if cause(&error) == Cause::Compacted => compacted = next,
             Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
         }
     }
     tokio::time::sleep(SAMPLE_TIME).await;
     let (_, later) = reader.newest().await?;
-    let happens = u64::try_from(later - newest).unwrap_or_default() / SAMPLE_TIME.as_secs();
-    let reaches = u64::try_from(newest - kept).unwrap_or_default().checked_div(happens);
-    Ok(reaches.filter(|_| gone > 0))
+    let write_rate = u64::try_from(later - newest).unwrap_or_default() / SAMPLE_TIME.as_secs();
+    let reaches = u64::try_from(newest - readable).unwrap_or_default().checked_div(write_rate);
+    Ok(reaches.filter(|_| compacted > 0))
 }
 
 /// Checks whether the user may write to a destination, and how much one transaction can hold.
-async fn of_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
+async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
     for (what, key) in [("the keys under `prefix`", data), ("driftless' own records", ledger::streams())] {
-        if let Err(error) = may_write(cluster, key).await {
+        // A key's version is never below 0, so this writes nothing. The server still checks the permission.
+        let never = Compare::version(key.clone(), CompareOp::Less, 0);
+        let txn = Txn::new().when([never]).and_then([TxnOp::put(key, "", None)]);
+        if let Err(error) = cluster.write(&format!("write {what}"), txn).await {
             let advice = "give the user's role readwrite on `prefix` and `/driftless/`, and check the cluster's quota";
-            return found.push(Finding::error(error.during(format!("write {what}")).to_string(), advice));
+            return found.push(Finding::error(error.to_string(), advice));
         }
     }
     let measured = MeasuredLimits::default();
@@ -212,14 +207,4 @@ async fn of_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) 
         }
         Err(error) => found.push(Finding::of_error(&error)),
     }
-}
-
-/// Sends a write whose condition can never hold. The server still refuses it if the user lacks the permission.
-async fn may_write(cluster: &Cluster, key: Vec<u8>) -> Result<()> {
-    const ATTEMPT: &str = "check the permission";
-    // A key's version is never below 0.
-    let never = Compare::version(key.clone(), CompareOp::Less, 0);
-    let txn = Txn::new().when([never]).and_then([TxnOp::put(key, "", None)]);
-    let answer = cluster.once(ATTEMPT, |mut live| async move { live.kv.txn(txn).await }).await?;
-    answer.map(drop).map_err(|error| cluster.fault(ATTEMPT, &error))
 }

@@ -7,25 +7,26 @@
 //! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] is for all
 //! others. It sends them once, and the caller decides what a lost answer means.
 
-use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use etcd_client::{Channel, Client, ConnectOptions, Error as ClientError, GetOptions, KvClient};
+use etcd_client::{
+    Channel, Client, ConnectOptions, Error as ClientError, GetOptions, GetResponse, KvClient, ResponseHeader, Txn,
+    TxnResponse,
+};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use super::fault::{Cause, cause, fault, silent};
+use super::fault::{Cause, cause, fault, timed_out};
 use super::layout::Keys;
 use super::lease::LeaseCache;
 use super::options::Options;
-use super::tls;
 use super::version::{OLDEST, STATUS_ROOT_ONLY, Version};
+use super::{lock, tls};
 use crate::error::{Error, Result};
 
-/// LIMIT: the largest answer that we accept. etcd advises values of up to 1.5 MiB, and pages are cut to a fraction of
-/// this.
+/// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub const MAX_ANSWER: usize = 32 << 20;
 /// LIMIT: how long to wait for an answer. A cluster that has a leader answers within milliseconds; an election takes a
 /// second or two.
@@ -49,20 +50,20 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    live: Option<Live>,
+    live: Option<Connection>,
     /// The index of the peer to try first.
     next: usize,
     /// The id of the cluster that answered first. Every later peer must belong to that cluster.
     cluster: Option<u64>,
     /// How many connections were made.
     made: u64,
-    /// Since when all reachable peers have reported the same unexpected cluster id.
+    /// The time at which all reachable peers began to report the same unexpected cluster id.
     other_cluster_since: Option<Instant>,
 }
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct Live {
+pub struct Connection {
     /// The client for all requests except those on keys.
     pub client: Client,
     /// The client for requests on keys. It accepts answers of up to [`MAX_ANSWER`].
@@ -76,19 +77,19 @@ pub struct Live {
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
     /// The member's status; `None` if only the role `root` may read it.
-    pub health: Option<Health>,
+    pub health: Option<MemberStatus>,
     number: u64,
 }
 
 /// A member's status.
 #[derive(Clone, Debug)]
-pub struct Health {
+pub struct MemberStatus {
     /// The size of the member's database in bytes.
     pub size: i64,
     /// The quota of that database in bytes; 0 if the member does not report it.
     pub quota: i64,
     /// The problems that the member reports, such as alarms.
-    pub complaints: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 /// What a member has reported right after driftless connected to it.
@@ -97,13 +98,25 @@ struct Member {
     version: Version,
     /// Whether the member knows a leader and is not a learner.
     ready: bool,
-    health: Option<Health>,
+    health: Option<MemberStatus>,
 }
 
-impl Live {
+impl Connection {
     /// Returns `attempt` with the address of this member, for an error message.
     pub fn at(&self, attempt: &str) -> String {
         format!("{attempt} (etcd at {})", self.peer)
+    }
+
+    /// Sends a transaction to this member.
+    pub(super) fn txn(self, txn: Txn) -> impl Future<Output = Reply<TxnResponse>> {
+        let mut kv = self.kv;
+        async move { kv.txn(txn).await }
+    }
+
+    /// Reads a key or a range of keys from this member.
+    pub(super) fn get(self, key: Vec<u8>, options: GetOptions) -> impl Future<Output = Reply<GetResponse>> {
+        let mut kv = self.kv;
+        async move { kv.get(key, Some(options)).await }
     }
 }
 
@@ -111,7 +124,7 @@ impl Cluster {
     /// Creates a cluster from its options. Reads the files that they name, but connects to nothing.
     pub fn new(options: &Options) -> Result<Self> {
         if options.peers.is_empty() {
-            return Err(Error::config("connect to etcd: `peers` is empty"));
+            return Err(Error::config("cannot connect to etcd: `peers` is empty"));
         }
         tls::endpoints(options)?;
         user(options)?;
@@ -129,8 +142,8 @@ impl Cluster {
         &self.0.options
     }
 
-    /// Returns the live connection, or makes one.
-    pub async fn live(&self) -> Result<Live> {
+    /// Returns the open connection. If there is none, connects to the next peer that answers.
+    pub async fn live(&self) -> Result<Connection> {
         // Never hold this lock across an await: if the runtime stops polling one caller there, all others would wait.
         let (next, cluster) = {
             let state = self.state();
@@ -158,7 +171,7 @@ impl Cluster {
                     if let Some(held) = &state.live {
                         return Ok(held.clone());
                     }
-                    // The address of the only peer now leads to another cluster: the cached leases mean nothing there.
+                    // Another cluster has taken over the address of the only peer, so the cached leases are invalid.
                     if state.cluster.is_some_and(|known| known != live.cluster) {
                         self.0.leases.forget();
                     }
@@ -178,9 +191,9 @@ impl Cluster {
         }
         if self.is_replaced(&others, endpoints.len()) {
             self.0.leases.forget();
-            return Err(Error::transient("connect to etcd: the peers now belong to another cluster than before"));
+            return Err(Error::transient("cannot connect to etcd: the peers now belong to another cluster"));
         }
-        Err(failure.unwrap_or_else(|| Error::config("connect to etcd: `peers` is empty")))
+        Err(failure.unwrap_or_else(|| Error::config("cannot connect to etcd: `peers` is empty")))
     }
 
     /// Returns whether a new cluster has replaced the known one: all peers report the same new cluster id. After
@@ -200,11 +213,11 @@ impl Cluster {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.state)
     }
 
     /// Drops a connection, so that the next request goes to another peer.
-    pub fn forget(&self, live: &Live) {
+    pub fn forget(&self, live: &Connection) {
         let mut state = self.state();
         if state.live.as_ref().is_some_and(|held| held.number == live.number) {
             state.live = None;
@@ -213,14 +226,20 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If a peer does not answer, tries the next one, each peer once.
-    pub async fn ask<T, F>(&self, attempt: &str, question: impl Fn(Live) -> F) -> Result<T>
+    pub async fn ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<T>
     where
         F: Future<Output = Reply<T>>,
     {
-        self.try_ask(attempt, question).await?.map_err(|error| self.fault(attempt, &error))
+        self.try_ask(attempt, request).await?.map_err(|error| self.fault(attempt, &error))
     }
 
-    /// Translates an error of the member that is connected now.
+    /// Runs a conditional transaction once, without a retry. Returns `None` if its conditions did not hold.
+    pub(super) async fn write(&self, attempt: &str, txn: Txn) -> Result<Option<TxnResponse>> {
+        let answer = self.once(attempt, |live| live.txn(txn)).await?.map_err(|error| self.fault(attempt, &error))?;
+        Ok(answer.succeeded().then_some(answer))
+    }
+
+    /// Converts an error of the client library to an [`Error`] that names the connected member.
     pub fn fault(&self, attempt: &str, error: &ClientError) -> Error {
         let at = self.state().live.as_ref().map(|live| live.at(attempt));
         self.translate(at.as_deref().unwrap_or(attempt), error)
@@ -231,16 +250,17 @@ impl Cluster {
     fn translate(&self, attempt: &str, error: &ClientError) -> Error {
         if cause(error) == Cause::BadPassword && self.state().cluster.is_some() {
             return Error::transient(format!(
-                "{attempt}: the cluster no longer accepts the username or password; driftless reads `password_file` \
-                 again"
+                "cannot {attempt}: the cluster no longer accepts the username or password; driftless reads \
+                 `password_file` again at the next attempt"
             ));
         }
         fault(attempt, error)
     }
 
-    /// Like [`Cluster::ask`], but returns etcd's own errors untranslated in the inner result. Connection errors are in
-    /// the outer result.
-    pub async fn try_ask<T, F>(&self, attempt: &str, question: impl Fn(Live) -> F) -> Result<Reply<T>>
+    /// Sends a request that is safe to repeat, and tries the next peer if one does not answer. Returns connection
+    /// errors in the outer result. Unlike [`Cluster::ask`], returns etcd's own errors untranslated, in the inner
+    /// result.
+    pub async fn try_ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {
@@ -249,8 +269,8 @@ impl Cluster {
         loop {
             left -= 1;
             let live = self.live().await?;
-            let answer = timeout(REQUEST_TIMEOUT, question(live.clone())).await;
-            match self.check_connection(attempt, &live, answer) {
+            let answer = timeout(REQUEST_TIMEOUT, request(live.clone())).await;
+            match self.triage(attempt, &live, answer) {
                 Err(_) if left > 0 => {}
                 checked => return checked,
             }
@@ -259,18 +279,18 @@ impl Cluster {
 
     /// Sends a write request once, without a retry. Returns etcd's own errors untranslated in the inner result. After a
     /// connection error the outcome is unknown, and the next request goes to another peer.
-    pub async fn once<T, F>(&self, attempt: &str, question: impl FnOnce(Live) -> F) -> Result<Reply<T>>
+    pub async fn once<T, F>(&self, attempt: &str, request: impl FnOnce(Connection) -> F) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {
         let live = self.live().await?;
-        let answer = timeout(REQUEST_TIMEOUT, question(live.clone())).await;
-        self.check_connection(attempt, &live, answer)
+        let answer = timeout(REQUEST_TIMEOUT, request(live.clone())).await;
+        self.triage(attempt, &live, answer)
     }
 
-    /// If a request failed and a new connection may help, drops the connection `live` and returns an error. Returns any
-    /// other error untranslated in the inner result.
-    fn check_connection<T>(&self, attempt: &str, live: &Live, answer: Result<Reply<T>, Elapsed>) -> Result<Reply<T>> {
+    /// Classifies a failed request. If a new connection may help, drops the connection `live` and returns the error
+    /// in the outer result. Returns any other error untranslated in the inner result.
+    fn triage<T>(&self, attempt: &str, live: &Connection, answer: Result<Reply<T>, Elapsed>) -> Result<Reply<T>> {
         let failed = match answer {
             Ok(Ok(answer)) => return Ok(Ok(answer)),
             Ok(Err(error)) => match cause(&error) {
@@ -279,24 +299,24 @@ impl Cluster {
                 }
                 // Users were enabled on the cluster after we connected.
                 Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
-                    Error::transient(format!("{attempt}: the cluster now requires a login; reconnecting"))
+                    Error::transient(format!("cannot {attempt}: the cluster now requires a login; reconnecting"))
                 }
                 _ => return Ok(Err(error)),
             },
-            Err(_) => silent(&live.at(attempt), REQUEST_TIMEOUT),
+            Err(_) => timed_out(&live.at(attempt), REQUEST_TIMEOUT),
         };
         self.forget(live);
         Err(failed)
     }
 
     /// Connects to one peer, logs in and asks for its status.
-    async fn connect_peer(&self, endpoint: &Endpoint, user: Option<&(String, String)>) -> Result<Live> {
+    async fn connect_peer(&self, endpoint: &Endpoint, user: Option<&(String, String)>) -> Result<Connection> {
         let peer = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
         let attempt = format!("connect to etcd at {peer}");
         let channel = match timeout(self.options().dial_timeout, endpoint.connect()).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(error)) => return Err(fault(&attempt, &ClientError::TransportError(error))),
-            Err(_) => return Err(silent(&attempt, self.options().dial_timeout)),
+            Err(_) => return Err(timed_out(&attempt, self.options().dial_timeout)),
         };
         let handshake = async {
             let mut logged_in = user.is_some();
@@ -320,60 +340,49 @@ impl Cluster {
                 let advice = "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
                 return Err(if hint { failure.with(advice) } else { failure });
             }
-            Err(_) => return Err(silent(&attempt, REQUEST_TIMEOUT)),
+            Err(_) => return Err(timed_out(&attempt, REQUEST_TIMEOUT)),
         };
         let version = member.version;
         if version < OLDEST {
-            return Err(Error::config(format!(
-                "{attempt}: driftless needs etcd {OLDEST} or later, and this is {version}"
-            )));
+            let what = format!("cannot {attempt}: driftless needs etcd {OLDEST} or later, and this is {version}");
+            return Err(Error::config(what));
         }
         if !member.ready {
-            return Err(Error::transient(format!("{attempt}: the member has no leader, or is still a learner")));
+            return Err(Error::transient(format!("cannot {attempt}: the member has no leader, or is still a learner")));
         }
-        Ok(Live {
-            kv: client.kv_client().max_decoding_message_size(MAX_ANSWER),
-            peer,
-            cluster: member
-                .cluster
-                .ok_or_else(|| Error::corrupt(format!("{attempt}: the answer does not name the cluster")))?,
-            version,
-            logged_in,
-            health: member.health,
-            number: 0,
-            client,
-        })
+        let unnamed = || Error::corrupt(format!("cannot {attempt}: the response has no cluster id"));
+        let cluster = member.cluster.ok_or_else(unnamed)?;
+        let kv = client.kv_client().max_decoding_message_size(MAX_ANSWER);
+        Ok(Connection { client, kv, peer, cluster, version, logged_in, health: member.health, number: 0 })
     }
 
     /// Asks a member for its status. If only the role `root` may read the status, reads a key instead. That read fails
     /// if the member is a learner or has no leader.
     async fn member(&self, client: &mut Client) -> Result<Member, ClientError> {
-        let cluster =
-            |header: Option<&etcd_client::ResponseHeader>| header.map(etcd_client::ResponseHeader::cluster_id);
         let status = match client.status().await {
             Err(error) if cause(&error) == Cause::Denied => {
                 let key = Keys::new(self.options().layout, self.options().prefix.as_bytes()).first(b"");
                 let read = client.get(key, Some(GetOptions::new().with_keys_only())).await?;
-                let cluster = cluster(read.header());
+                let cluster = read.header().map(ResponseHeader::cluster_id);
                 return Ok(Member { cluster, version: STATUS_ROOT_ONLY, ready: true, health: None });
             }
             status => status?,
         };
         Ok(Member {
-            cluster: cluster(status.header()),
+            cluster: status.header().map(ResponseHeader::cluster_id),
             version: Version::parse(status.version()).unwrap_or_default(),
             ready: status.leader() != 0 && !status.is_learner(),
-            health: Some(Health {
+            health: Some(MemberStatus {
                 size: status.db_size(),
                 quota: status.db_size_quota(),
-                complaints: status.errors().to_vec(),
+                problems: status.errors().to_vec(),
             }),
         })
     }
 }
 
-/// Chooses which of two peers' errors to report. If no peer has ever answered, prefers a permanent error. Otherwise
-/// prefers a transient error, because a retry may help, and attaches the permanent error as its cause.
+/// Chooses which error to report when two peers have failed. `answered`: whether any peer has ever answered. If so, a
+/// retry may help: a transient error wins, with the permanent error as its cause. If not, a permanent error wins.
 fn choose_error(one: Error, other: Error, answered: bool) -> Error {
     match (one.fault().is_transient(), other.fault().is_transient()) {
         (true, false) if answered => one.because(other),
@@ -385,10 +394,11 @@ fn choose_error(one: Error, other: Error, answered: bool) -> Error {
 
 /// Fails if `live` belongs to another cluster than the known one. With a single peer, accepts the other cluster,
 /// because it may have taken over the address.
-fn same_cluster(cluster: Option<u64>, live: Live, peers: usize) -> Result<Live> {
+fn same_cluster(cluster: Option<u64>, live: Connection, peers: usize) -> Result<Connection> {
     match cluster {
         Some(known) if known != live.cluster && peers > 1 => Err(Error::refused(format!(
-            "connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); list only one cluster",
+            "cannot connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); list only one \
+             cluster",
             live.cluster
         ))),
         _ => Ok(live),
@@ -408,13 +418,12 @@ fn settings(user: Option<&(String, String)>) -> ConnectOptions {
 /// because passwords change.
 fn user(options: &Options) -> Result<Option<(String, String)>> {
     let Some((name, path)) = &options.user else { return Ok(None) };
-    let bytes = tls::read("password_file", path)?;
-    let text = String::from_utf8(bytes)
-        .map_err(|_| Error::config(format!("read password_file {}: it is not UTF-8 text", path.display())))?;
+    let wrong = |what: &str| Error::config(format!("cannot read password_file {}: {what}", path.display()));
+    let text = String::from_utf8(tls::read("password_file", path)?).map_err(|_| wrong("it is not UTF-8 text"))?;
     // Teleport trims the password too.
     let password = text.trim();
     if password.is_empty() {
-        return Err(Error::config(format!("read password_file {}: it is empty", path.display())));
+        return Err(wrong("it is empty"));
     }
     Ok(Some((name.clone(), password.to_owned())))
 }

@@ -56,11 +56,11 @@ impl Codec for Etcd {
         })
     }
 
-    fn behind(&self, row: Row<'_>) -> Result<i128> {
-        Body::decode(row.body).map(|body| body::renewed(body.granted))
+    fn expiry_lag(&self, row: Row<'_>) -> Result<i128> {
+        Body::decode(row.body).map(|body| body::renewal_slack(body.granted))
     }
 
-    fn holds(&self, _: &[u8]) -> bool {
+    fn holds_revision(&self, _: &[u8]) -> bool {
         false
     }
 }
@@ -80,11 +80,11 @@ impl Bodies for Etcd {
     }
 }
 
-/// Copies any keys of etcd unchanged, with their expiry. Holds the size of the largest item that the cluster accepts.
+/// Copies raw etcd keys unchanged, with their expiry. Holds the size of the largest item that the cluster accepts.
 pub(crate) struct Raw(pub(crate) Largest);
 
 impl Converter for Raw {
-    crate::without!(expires, identity_key, identity, heartbeats, heartbeat);
+    crate::without!(expires, identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         if Body::decode(row.body)?.expired(now) {
@@ -112,5 +112,5 @@ impl Converter for Raw {
 }
 
 fn no_patches() -> Error {
-    Error::bug("complete a partial row: an etcd source must send whole rows")
+    Error::bug("cannot complete a partial row: an etcd source must send whole rows")
 }

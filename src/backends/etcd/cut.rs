@@ -3,8 +3,6 @@
 //! One request returns the number of keys in a range and the first of them. So `cuts` treats the keys as a tree with
 //! one level for each byte. It splits each branch that has more than half the keys of a part.
 
-use std::future::Future;
-
 use super::layout::after_all;
 use crate::error::Result;
 
@@ -14,10 +12,10 @@ const MAX_REQUESTS: usize = 2_000;
 /// A branch of the tree: keys that begin with the same bytes.
 struct Branch {
     first: Vec<u8>,
-    /// The end of these keys, exclusive.
+    /// The end of the branch's key range, exclusive.
     end: Vec<u8>,
     count: u64,
-    /// How many leading bytes these keys share.
+    /// How many leading bytes all keys of the branch share.
     depth: usize,
 }
 
@@ -54,8 +52,8 @@ where
     Ok(cuts)
 }
 
-/// Splits a branch by the byte after the shared ones, and returns the parts in order. `left`: the requests that may
-/// still be sent.
+/// Splits the branch `whole` into sub-branches, one for each value of the byte after its shared prefix. Returns them in
+/// key order. `left`: how many more count requests this function may send.
 async fn branches<F>(whole: Branch, left: &mut usize, ask: &impl Fn(Vec<u8>, Vec<u8>) -> F) -> Result<Vec<Branch>>
 where
     F: Future<Output = Result<(u64, Option<Vec<u8>>)>>,
@@ -69,18 +67,18 @@ where
             None => [&first[..], b"\0"].concat(),
         };
         let ended = next == b"\0" || (whole.end != b"\0" && next >= whole.end);
-        let (behind, key) = if ended || *left == 0 {
+        let (later, key) = if ended || *left == 0 {
             (0, None)
         } else {
             *left -= 1;
             ask(next.clone(), whole.end.clone()).await?
         };
         let end = if key.is_some() { next } else { whole.end.clone() };
-        // Clients write keys between two counts, so `behind` may be larger than `remaining`.
-        let count = remaining.saturating_sub(behind);
+        // Clients write keys between two counts, so `later` may be larger than `remaining`.
+        let count = remaining.saturating_sub(later);
         found.push(Branch { first, end, count, depth: whole.depth + 1 });
         let Some(key) = key else { return Ok(found) };
-        (first, remaining) = (key, behind);
+        (first, remaining) = (key, later);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::backends::endpoint::{Endpoint, Extension, Side, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, Extension, PipelineOptions, Side, settings_of};
 use crate::backends::etcd::settings::EtcdSettings;
 use crate::backends::etcd::{BACKEND, Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};
 use crate::convert::Largest;
@@ -12,16 +12,16 @@ use crate::sink::Sink;
 use crate::source::{Fut, Source};
 use crate::store::Store;
 
-pub(super) fn open(settings: &EtcdSettings, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-    let [src, dst] = [wanted.source, wanted.sink].map(settings_of::<EtcdSettings>);
+pub(super) fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+    let [src, dst] = [pipeline.source, pipeline.sink].map(settings_of::<EtcdSettings>);
     let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref()));
-    let missing = || Error::config("open `dst`: a topic holds keys without their prefix; set `prefix` in `dst`");
+    let missing = || Error::config("cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`");
     let prefix = prefix.ok_or_else(missing)?;
     let options = Options {
-        stream: wanted.name.to_owned(),
+        stream: pipeline.name.to_owned(),
         role: if side == Side::Source { Role::Source } else { Role::Sink },
         prefix: prefix.to_owned(),
-        journaled: wanted.journaled,
+        journaled: pipeline.journaled,
         ..settings.options.clone()
     };
     let cluster = Cluster::new(&options).map_err(|error| error.during(format!("open `{side}`")))?;
@@ -47,18 +47,19 @@ pub(super) fn open(settings: &EtcdSettings, wanted: &Wanted<'_>, side: Side) -> 
 /// The etcd-specific operations of an endpoint, for one prefix.
 struct Prefix {
     cluster: Cluster,
+    /// Whether the prefixes of source and destination do not overlap.
     apart: bool,
     /// The sink; `None` if this side is the source.
     written: Option<Arc<EtcdSink>>,
 }
 
 impl Extension for Prefix {
-    /// Returns the cluster's own id. Appends the prefix if the prefixes of source and destination do not overlap, so
-    /// that both sides can share a cluster.
+    /// Returns the id that the cluster reports. If the prefixes of source and destination do not overlap, appends this
+    /// side's prefix. The two sides then have different identities, and may share a cluster.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
             let live = self.cluster.live().await?;
-            let number = match self.cluster.number().await {
+            let number = match self.cluster.current_id().await {
                 // The user may not read the prefix. A later request reports that with a clearer error.
                 Err(error) if error.fault() == Fault::Refused => live.cluster,
                 number => number?,

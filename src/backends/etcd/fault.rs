@@ -2,7 +2,7 @@
 //!
 //! The server's own messages are fixed sentences without keys or values, so we pass them on. Any other text of the
 //! client library may contain what was sent, so we never show it. One exception: the root cause of a connection error,
-//! which the operating system, the resolver or TLS wrote. An error without such a text names its code.
+//! which the operating system, the resolver or TLS wrote. If no text is safe to show, the message has the gRPC code.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub enum Cause {
     TooManyOps,
     /// The request is larger than the server, or a proxy in front of it, accepts.
     RequestTooLarge,
-    /// The answer is larger than we accept.
+    /// The response is larger than driftless accepts.
     AnswerTooLarge,
     /// The server's quota is used up, so it accepts no writes.
     NoSpace,
@@ -65,32 +65,31 @@ pub fn cause(error: &ClientError) -> Cause {
 }
 
 fn of_status(status: &Status) -> Cause {
-    let said = status.message();
-    let says = |text: &str| said.contains(text);
+    let has = |text: &str| status.message().contains(text);
     if status.source().is_some_and(|source| tls(source).is_some()) {
         return Cause::Certificate;
     }
     match status.code() {
-        Code::OutOfRange if says("required revision has been compacted") => Cause::Compacted,
-        Code::OutOfRange if says("future revision") => Cause::Future,
-        Code::OutOfRange | Code::ResourceExhausted if says("decoded message length too large") => Cause::AnswerTooLarge,
-        Code::InvalidArgument if says("too many operations") => Cause::TooManyOps,
-        Code::InvalidArgument if says("request is too large") => Cause::RequestTooLarge,
-        Code::ResourceExhausted if says("database space exceeded") => Cause::NoSpace,
-        Code::ResourceExhausted if says("too many requests") => Cause::Busy,
-        Code::ResourceExhausted | Code::OutOfRange if says("message") => Cause::RequestTooLarge,
+        Code::OutOfRange if has("required revision has been compacted") => Cause::Compacted,
+        Code::OutOfRange if has("future revision") => Cause::Future,
+        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => Cause::AnswerTooLarge,
+        Code::InvalidArgument if has("too many operations") => Cause::TooManyOps,
+        Code::InvalidArgument if has("request is too large") => Cause::RequestTooLarge,
+        Code::ResourceExhausted if has("database space exceeded") => Cause::NoSpace,
+        Code::ResourceExhausted if has("too many requests") => Cause::Busy,
+        Code::ResourceExhausted | Code::OutOfRange if has("message") => Cause::RequestTooLarge,
         Code::ResourceExhausted => Cause::Busy,
-        Code::FailedPrecondition if says("authentication is not enabled") => Cause::AuthOff,
-        Code::InvalidArgument if says("user name is empty") => Cause::NoUser,
-        Code::InvalidArgument if says("authentication failed") => Cause::BadPassword,
-        Code::InvalidArgument if says("revision of auth store is old") => Cause::TokenExpired,
-        Code::FailedPrecondition if says("user name not found") => Cause::BadPassword,
+        Code::FailedPrecondition if has("authentication is not enabled") => Cause::AuthOff,
+        Code::InvalidArgument if has("user name is empty") => Cause::NoUser,
+        Code::InvalidArgument if has("authentication failed") => Cause::BadPassword,
+        Code::InvalidArgument if has("revision of auth store is old") => Cause::TokenExpired,
+        Code::FailedPrecondition if has("user name not found") => Cause::BadPassword,
         Code::Unauthenticated => Cause::TokenExpired,
         Code::PermissionDenied => Cause::Denied,
-        Code::NotFound if says("lease not found") => Cause::NoLease,
+        Code::NotFound if has("lease not found") => Cause::NoLease,
         Code::DataLoss => Cause::Damaged,
         // A proxy in front of the cluster has a limit of its own.
-        _ if says("HTTP status code 413") => Cause::RequestTooLarge,
+        _ if has("HTTP status code 413") => Cause::RequestTooLarge,
         Code::InvalidArgument | Code::Unimplemented => Cause::Misused,
         _ => Cause::Unavailable,
     }
@@ -123,7 +122,7 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
     None
 }
 
-/// Translates an error. `attempt`: what driftless tried to do.
+/// Converts an error of etcd's client library to an [`Error`]. `attempt`: what driftless tried to do.
 pub fn fault(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);
     let (fault, what) = match cause {
@@ -153,19 +152,19 @@ pub fn fault(attempt: &str, error: &ClientError) -> Error {
         Cause::Certificate => {
             (Fault::Refused, "a certificate is refused; check `tls_ca_file`, `tls_cert_file` and `tls_key_file`")
         }
-        Cause::NoLease => (Fault::Transient, "the lease is gone"),
+        Cause::NoLease => (Fault::Transient, "the lease no longer exists"),
         Cause::Damaged => (Fault::Corrupt, "the cluster reports that its data is damaged"),
         Cause::Unavailable => (Fault::Transient, "the cluster does not answer, or is not ready"),
         Cause::Misused => (Fault::Bug, "etcd does not accept such a request"),
     };
-    let told = Error::new(fault, format!("{attempt}: {what}"));
+    let translated = Error::new(fault, format!("cannot {attempt}: {what}"));
     match safe_text(error) {
-        Some(said) => told.because(said),
-        None => told,
+        Some(said) => translated.because(said),
+        None => translated,
     }
 }
 
-/// Returns the part of the error's own text that may be shown.
+/// Returns the part of the error's text that cannot contain a key or a value.
 fn safe_text(error: &ClientError) -> Option<String> {
     let source: &(dyn StdError + 'static) = match error {
         ClientError::GRpcStatus(status) if status.message().starts_with("etcdserver: ") => {
@@ -183,8 +182,8 @@ fn safe_text(error: &ClientError) -> Option<String> {
 }
 
 /// Returns the error for a peer that did not answer in time. `waited`: how long driftless has waited.
-pub fn silent(attempt: &str, waited: Duration) -> Error {
-    Error::transient(format!("{attempt}: no answer within {} ms", waited.as_millis()))
+pub fn timed_out(attempt: &str, waited: Duration) -> Error {
+    Error::transient(format!("cannot {attempt}: no answer within {} ms", waited.as_millis()))
 }
 
 #[cfg(test)]
@@ -250,7 +249,8 @@ mod tests {
     fn only_messages_without_secrets_are_shown() {
         let said = fault("scan", &status(Code::PermissionDenied, "etcdserver: permission denied")).to_string();
         assert!(
-            said.starts_with("scan: the user lacks permission") && said.ends_with("etcdserver: permission denied"),
+            said.starts_with("cannot scan: the user lacks permission")
+                && said.ends_with("etcdserver: permission denied"),
             "{said}"
         );
         for error in [

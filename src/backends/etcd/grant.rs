@@ -10,23 +10,25 @@
 //! itself.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::connect::Cluster;
-use super::lease::wall;
+use super::lease::{SECOND, wall};
+use super::lock;
 use crate::error::Result;
 use crate::model::Micros;
 
 /// LIMIT: the length of a bucket in seconds. A key may expire that much late. In return, a dozen leases are enough for
 /// all heartbeats that Teleport writes in a minute.
 const BUCKET: i64 = 5;
-/// LIMIT: how long driftless puts new keys under a lease. Teleport's heartbeats need it only for seconds, because later
-/// ones expire in a later bucket. During a first copy, each bucket gets a new lease after this time.
+/// LIMIT: driftless attaches keys to a lease only for this long after etcd has granted it. Then the bucket gets a new
+/// lease. This happens during a first copy. Teleport's heartbeats need a lease for only a few seconds, because later
+/// heartbeats fall into a later bucket.
 const USED_FOR: Duration = Duration::from_secs(60);
 /// LIMIT: cached leases for new keys, some 50 bytes each. When the cache is full, it is cleared, and new leases are
 /// granted when needed.
@@ -38,19 +40,18 @@ const MAX_TRACKED: usize = 100_000;
 const AT_ONCE: usize = 32;
 /// The longest lease that etcd grants, in seconds.
 const LONGEST: i64 = 9_000_000_000;
-const SECOND: Micros = 1_000_000;
 
 /// A bucket of expiry times, named by its end in seconds since the Unix epoch.
 pub type Bucket = i64;
 
-/// Returns the bucket of an expiry time. It ends at that time, or less than [`BUCKET`] seconds after it.
+/// Returns the bucket of an expiry time: rounds the time up to a multiple of [`BUCKET`] seconds.
 pub fn bucket(expires: Micros) -> Bucket {
     let whole = expires.div_euclid(BUCKET * SECOND);
     let whole = if expires.rem_euclid(BUCKET * SECOND) > 0 { whole + 1 } else { whole };
     whole * BUCKET
 }
 
-/// Returns the seconds to request, so that a lease that is granted after `now` ends at the bucket's end or later.
+/// Returns the TTL to request at the time `now`, in seconds, so that the lease does not end before the bucket does.
 fn seconds(bucket: Bucket, now: Micros) -> i64 {
     let begun = now.div_euclid(SECOND);
     bucket.saturating_sub(begun).clamp(1, LONGEST)
@@ -59,7 +60,7 @@ fn seconds(bucket: Bucket, now: Micros) -> i64 {
 /// The leases that this process has granted at a destination.
 pub struct Grants {
     cluster: Cluster,
-    known: Mutex<HashMap<Bucket, Granted>>,
+    cache: Mutex<HashMap<Bucket, Granted>>,
     /// Each lease with its intended end, and the last Raft term in which that end was confirmed.
     tracked: Mutex<HashMap<i64, (Bucket, u64)>>,
     /// The highest Raft term seen in an etcd response. Each election begins a new term.
@@ -76,36 +77,36 @@ struct Granted {
 impl Grants {
     /// Creates an empty set. Grants nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { cluster: cluster.clone(), known: Mutex::default(), tracked: Mutex::default(), term: AtomicU64::new(0) }
+        Self { cluster: cluster.clone(), cache: Mutex::default(), tracked: Mutex::default(), term: AtomicU64::new(0) }
     }
 
-    /// Notes the Raft term of an answer. Leases of older terms get no new keys.
+    /// Records the Raft term of an etcd response. From then on, leases granted in older terms get no new keys.
     pub fn observe_term(&self, term: u64) {
         // ORDERING: Relaxed, a number that only grows and guards nothing.
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// Returns the leases that an election up to `term` may have extended, each with its intended end.
+    /// Returns the leases whose end was last confirmed before the Raft term `term`, each with its intended end. An
+    /// election may have extended them since.
     pub fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
-        let tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
+        let tracked = lock(&self.tracked);
         tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
     }
 
     /// Records that the lease still had its intended end in the Raft term `term`.
     pub fn confirm(&self, lease: i64, term: u64) {
-        let mut tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, seen)) = tracked.get_mut(&lease) {
+        if let Some((_, seen)) = lock(&self.tracked).get_mut(&lease) {
             *seen = (*seen).max(term);
         }
     }
 
     /// Forgets a lease that has no keys any more.
     pub fn untrack(&self, lease: i64) {
-        self.tracked.lock().unwrap_or_else(PoisonError::into_inner).remove(&lease);
+        lock(&self.tracked).remove(&lease);
     }
 
     fn track(&self, lease: i64, bucket: Bucket, term: u64, now: Micros) {
-        let mut tracked = self.tracked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracked = lock(&self.tracked);
         if tracked.len() >= MAX_TRACKED {
             tracked.retain(|_, (bucket, _)| *bucket > now / SECOND);
         }
@@ -123,10 +124,10 @@ impl Grants {
         let mut missing = Vec::new();
         {
             // ORDERING: Relaxed, see `observe_term`.
-            let (known, now, term) = (self.lock(), Instant::now(), self.term.load(Ordering::Relaxed));
+            let (cache, now, term) = (lock(&self.cache), Instant::now(), self.term.load(Ordering::Relaxed));
             let usable = |granted: &&Granted| now.duration_since(granted.at) < USED_FOR && granted.term >= term;
             for bucket in buckets {
-                match known.get(bucket).filter(usable) {
+                match cache.get(bucket).filter(usable) {
                     Some(granted) => drop(leases.insert(*bucket, granted.lease)),
                     None => missing.push(*bucket),
                 }
@@ -151,25 +152,20 @@ impl Grants {
         let (lease, term) = (answer.id(), answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
         self.observe_term(term);
         self.track(lease, bucket, term, now);
-        let mut known = self.lock();
-        if known.len() >= MAX_CACHED {
-            known.retain(|_, granted| at.duration_since(granted.at) < USED_FOR);
+        let mut cache = lock(&self.cache);
+        if cache.len() >= MAX_CACHED {
+            cache.retain(|_, granted| at.duration_since(granted.at) < USED_FOR);
         }
-        if known.len() >= MAX_CACHED {
-            known.clear();
+        if cache.len() >= MAX_CACHED {
+            cache.clear();
         }
-        known.insert(bucket, Granted { lease, at, term });
+        cache.insert(bucket, Granted { lease, at, term });
         Ok((bucket, lease))
     }
 
     /// Stops using these leases, because one of them no longer exists.
     pub fn forget(&self, leases: &HashMap<Bucket, i64>) {
-        let mut known = self.lock();
-        known.retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Bucket, Granted>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cache).retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
     }
 }
 

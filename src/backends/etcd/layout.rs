@@ -1,9 +1,9 @@
 //! Converts between the keys and values stored in etcd and the common form that the rest of driftless uses.
 //!
-//! *Teleport*: the stored key is the configured prefix followed by the key. So `/teleport/` gives two slashes
-//! (`/teleport//nodes/…`), and one before a dot (`/teleport/.flags/…`). The part after the prefix begins with `/` or
-//! `.`; any other key belongs to another program (`/teleport2/…` under `/teleport`). The stored value is base64:
-//! standard alphabet, with padding. Teleport cannot read a value that is empty or not base64, and neither can we.
+//! *Teleport*: the stored key is the configured prefix followed by the key. With the prefix `/teleport/`, stored keys
+//! look like `/teleport//nodes/…` or `/teleport/.flags/…`. The part after the prefix begins with `/` or `.`; any other
+//! key belongs to another program (`/teleport2/…` under `/teleport`). The stored value is base64: standard alphabet,
+//! with padding. Neither Teleport nor driftless can read a value that is empty or not base64.
 //!
 //! *Raw*: the stored key is the prefix followed by the key; a destination may have another prefix. Values are stored
 //! as they are.
@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::model::Layout;
 
-/// The prefix of our own records.
+/// The key prefix under which driftless keeps its own records in a destination.
 pub const OURS: &[u8] = b"/driftless/";
 
 /// The range end that etcd treats as unbounded.
@@ -59,7 +59,7 @@ impl Keys {
         }
     }
 
-    /// Returns the first stored key that can follow `key`.
+    /// Returns the smallest stored key that sorts after `key`.
     pub fn next(&self, key: &[u8]) -> Vec<u8> {
         [&self.prefix, key, b"\0"].concat()
     }

@@ -9,8 +9,8 @@
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use etcd_client::LeaseTimeToLiveOptions;
@@ -18,6 +18,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep};
 
 use super::connect::Cluster;
+use super::lock;
 use crate::error::{Error, Fault, Result};
 use crate::model::Micros;
 
@@ -26,12 +27,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// LIMIT: concurrent requests; with a round trip of 10 ms that allows 1 600 a second.
 const AT_ONCE: usize = 16;
-/// LIMIT: how long a cached answer is valid. So a long comparison of both sides sees renewals.
+/// LIMIT: how long a cached lease end is valid. It is short, so that a long comparison of both sides sees renewals.
 const GOOD_FOR: Duration = Duration::from_secs(30);
 /// LIMIT: cached leases, some 60 bytes each. When the cache is full, stale answers are dropped; if that is not enough,
 /// all are.
 const MAX_CACHED: usize = 100_000;
-const SECOND: Micros = 1_000_000;
+pub(super) const SECOND: Micros = 1_000_000;
 
 /// Reads when the leases of one cluster end.
 #[derive(Clone)]
@@ -52,20 +53,20 @@ impl LeaseCache {
 
     /// Drops all cached answers.
     pub(super) fn forget(&self) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        lock(&self.known).clear();
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cached {
-    ends: Ends,
+    ends: LeaseEnd,
     /// The time at which the cached answer becomes invalid.
     stale: Instant,
 }
 
 /// When a lease ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ends {
+pub enum LeaseEnd {
     /// The lease ends at this time, unless it is renewed. Each renewal grants it this number of seconds.
     At(Micros, u32),
     /// The lease does not exist, or it has ended and etcd is about to delete its keys.
@@ -76,7 +77,7 @@ pub enum Ends {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
     /// When the lease ends.
-    pub ends: Ends,
+    pub ends: LeaseEnd,
     /// The stored keys under the lease, if they were requested.
     pub keys: Vec<Vec<u8>>,
 }
@@ -87,8 +88,8 @@ impl Leases {
         Self(cluster.clone())
     }
 
-    /// Notes the Raft term of an answer. A new leader restarts every lease with its full time, so a newer term drops
-    /// all cached answers.
+    /// Records the Raft term of an etcd response. If the term is new, clears the cache, because a new leader resets
+    /// every lease to its full TTL.
     pub fn observe_term(&self, term: u64) {
         let cache = self.0.cache();
         // ORDERING: Relaxed: a caller that sees a new term late only reads its leases a little later.
@@ -104,25 +105,25 @@ impl Leases {
         self.0.cache().term.load(Ordering::Relaxed)
     }
 
-    /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `long`, because the
+    /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `limit`, because the
     /// caller holds events that the watch will not send again.
-    pub async fn ends_within(&self, leases: &BTreeSet<i64>, long: Duration) -> Result<HashMap<i64, Ends>> {
+    pub async fn ends_within(&self, leases: &BTreeSet<i64>, limit: Duration) -> Result<HashMap<i64, LeaseEnd>> {
         let begun = Instant::now();
         loop {
             match self.ends(leases).await {
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < long => sleep(RETRY_PAUSE).await,
+                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < limit => sleep(RETRY_PAUSE).await,
                 ends => return ends,
             }
         }
     }
 
     /// Returns when each of these leases ends. Asks the cluster only if there is no valid cached answer.
-    pub async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, Ends>> {
+    pub async fn ends(&self, leases: &BTreeSet<i64>) -> Result<HashMap<i64, LeaseEnd>> {
         let mut answers = HashMap::with_capacity(leases.len());
         let mut open = Vec::new();
         {
             let cache = self.0.cache();
-            let (known, now) = (cache.known.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            let (known, now) = (lock(&cache.known), Instant::now());
             for lease in leases {
                 match known.get(lease) {
                     Some(known) if now < known.stale => drop(answers.insert(*lease, known.ends)),
@@ -131,8 +132,8 @@ impl Leases {
             }
         }
         let mut asked = stream::iter(open).map(|lease| self.ask(lease, false)).buffer_unordered(AT_ONCE);
-        while let Some((lease, told)) = asked.try_next().await? {
-            answers.insert(lease, told.ends);
+        while let Some((lease, info)) = asked.try_next().await? {
+            answers.insert(lease, info.ends);
         }
         Ok(answers)
     }
@@ -140,58 +141,60 @@ impl Leases {
     /// Asks when one lease ends, and caches the answer. `keys`: also asks which stored keys are under the lease.
     pub async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
         let cache = self.0.cache();
-        let wait = cache.limiter.lock().unwrap_or_else(PoisonError::into_inner).next(Instant::now());
+        let wait = lock(&cache.limiter).next(Instant::now());
         tokio::time::sleep_until(wait).await;
         let options = keys.then(|| LeaseTimeToLiveOptions::new().with_keys());
-        let mut answer = self
-            .0
-            .ask("ask when a lease ends", |mut live| {
-                let options = options.clone();
-                async move { live.client.lease_time_to_live(lease, options).await }
-            })
-            .await?;
+        let asked = self.0.ask("read when a lease ends", |mut live| {
+            let options = options.clone();
+            async move { live.client.lease_time_to_live(lease, options).await }
+        });
+        let mut answer = asked.await?;
         self.observe_term(answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
-        let ends = if left < 0 { Ends::Gone } else { Ends::At(end(wall()?, left), granted) };
-        let mut known = cache.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let ends = settle(known.get(&lease).map(|known| known.ends), ends);
+        let ends = if left < 0 { LeaseEnd::Gone } else { LeaseEnd::At(end(wall()?, left), granted) };
+        let mut known = lock(&cache.known);
+        let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
         if known.len() >= MAX_CACHED {
-            make_room(&mut known);
+            let now = Instant::now();
+            known.retain(|_, known| now < known.stale);
+        }
+        if known.len() >= MAX_CACHED {
+            known.clear();
         }
         known.insert(lease, Cached { ends, stale: Instant::now() + good_for(left) });
         Ok((lease, LeaseInfo { ends, keys: std::mem::take(&mut answer.0.keys) }))
     }
 }
 
-/// Returns the whole seconds that a lease has left; negative if the lease does not exist. Never returns more than
-/// `granted`, although a new leader may report more at first.
-pub(super) fn left(told: i64, granted: i64) -> i64 {
-    if told < 0 { -1 } else { told.min(granted) }
+/// Returns how many whole seconds a lease has left, or -1 if it does not exist. `ttl`: the seconds that etcd reported.
+/// The result is capped at `granted`, the lease's full TTL, because a new leader may at first report more.
+pub(super) fn left(ttl: i64, granted: i64) -> i64 {
+    if ttl < 0 { -1 } else { ttl.min(granted) }
 }
 
 /// Returns an upper bound for the end of a lease that has `left` whole seconds at `now`. Adds one second because etcd
-/// rounds down, and one because [`settle`] may keep an earlier end. Then rounds up to a whole second.
+/// rounds down, and one because [`stable_end`] may keep an earlier end. Then rounds up to a whole second.
 fn end(now: Micros, left: i64) -> Micros {
     let at = now.saturating_add(left.saturating_add(2).saturating_mul(SECOND));
     at.saturating_add(SECOND - 1).div_euclid(SECOND).saturating_mul(SECOND)
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
-pub(super) fn soon() -> Result<Micros> {
+pub(super) fn imminent_end() -> Result<Micros> {
     wall().map(|now| end(now, 0))
 }
 
-/// Chooses between the cached end of a lease and the new one. Keeps the cached end if rounding and latency explain the
-/// difference.
-fn settle(known: Option<Ends>, asked: Ends) -> Ends {
+/// Chooses between the cached end of a lease (`known`) and the end that etcd has just reported (`asked`). Keeps the
+/// cached end if the two differ only by rounding and latency.
+fn stable_end(known: Option<LeaseEnd>, asked: LeaseEnd) -> LeaseEnd {
     match (known, asked) {
-        // The cached end may be a second before the new one, because `end` has added a second. If it is over three
-        // seconds after the new one, the cached answer took long, or came from a new leader.
-        (Some(Ends::At(known, _)), Ends::At(asked, granted))
+        // The cached end may be one second earlier than the new end, because `end` adds a second. If the cached end is
+        // more than three seconds later, it is wrong: its response was slow, or came from a new leader.
+        (Some(LeaseEnd::At(known, _)), LeaseEnd::At(asked, granted))
             if (known - 3 * SECOND..=known + SECOND).contains(&asked) =>
         {
-            Ends::At(known, granted)
+            LeaseEnd::At(known, granted)
         }
         _ => asked,
     }
@@ -202,18 +205,11 @@ fn good_for(left: i64) -> Duration {
     third.min(GOOD_FOR)
 }
 
-fn make_room(known: &mut HashMap<i64, Cached>) {
-    let now = Instant::now();
-    known.retain(|_, known| now < known.stale);
-    if known.len() >= MAX_CACHED {
-        known.clear();
-    }
-}
-
+/// Returns the time of the wall clock.
 pub(super) fn wall() -> Result<Micros> {
-    let since =
-        SystemTime::now().duration_since(UNIX_EPOCH).ok().and_then(|since| Micros::try_from(since.as_micros()).ok());
-    since.ok_or_else(|| Error::config("read this machine's clock: it shows a time before 1970; correct it"))
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).ok();
+    let micros = since.and_then(|since| Micros::try_from(since.as_micros()).ok());
+    micros.ok_or_else(|| Error::config("cannot use this machine's clock: it shows a time before 1970; correct it"))
 }
 
 /// Limits the number of requests per second.
@@ -268,14 +264,14 @@ mod tests {
 
     #[test]
     fn reported_lease_end_changes_only_after_a_renewal() {
-        let at = |seconds: i64| Ends::At(T + seconds * SECOND, 10);
-        assert_eq!(settle(None, at(10)), at(10));
-        assert_eq!(settle(Some(at(10)), at(11)), at(10));
-        assert_eq!(settle(Some(at(10)), at(7)), at(10));
-        assert_eq!(settle(Some(at(10)), at(6)), at(6));
-        assert_eq!(settle(Some(at(10)), at(12)), at(12));
-        assert_eq!(settle(Some(at(10)), Ends::Gone), Ends::Gone);
-        assert_eq!(settle(Some(Ends::Gone), at(10)), at(10));
+        let at = |seconds: i64| LeaseEnd::At(T + seconds * SECOND, 10);
+        assert_eq!(stable_end(None, at(10)), at(10));
+        assert_eq!(stable_end(Some(at(10)), at(11)), at(10));
+        assert_eq!(stable_end(Some(at(10)), at(7)), at(10));
+        assert_eq!(stable_end(Some(at(10)), at(6)), at(6));
+        assert_eq!(stable_end(Some(at(10)), at(12)), at(12));
+        assert_eq!(stable_end(Some(at(10)), LeaseEnd::Gone), LeaseEnd::Gone);
+        assert_eq!(stable_end(Some(LeaseEnd::Gone), at(10)), at(10));
         // The reported end is never early, however often the lease is renewed by a little, and however slow the answers
         // are.
         let mut told = None;
@@ -283,8 +279,8 @@ mod tests {
             let (now, granted) = (T + step * 300_000, 10 * SECOND);
             let truth = now + granted;
             let asked = end(now, (truth - now) / SECOND);
-            let now_told = settle(told, Ends::At(asked, 10));
-            let Ends::At(instant, _) = now_told else { panic!("the lease exists") };
+            let now_told = stable_end(told, LeaseEnd::At(asked, 10));
+            let LeaseEnd::At(instant, _) = now_told else { panic!("the lease exists") };
             assert!(instant >= truth, "step {step}: {}", instant - truth);
             told = Some(now_told);
         }

@@ -21,7 +21,8 @@ const AT_ONCE: usize = 8;
 /// LIMIT: keys moved per transaction. Each key needs a comparison and a put, which must fit even if `--max-txn-ops` is
 /// low.
 const KEYS_PER_TXN: usize = 12;
-/// A lease is correct if it ends at most this many seconds after its bucket, because both times are rounded to seconds.
+/// A lease needs no repair if it ends at most this many seconds after the end of its bucket. The tolerance is needed
+/// because both times are rounded to seconds.
 const LATE: i64 = 2;
 
 /// The newest Raft term for which the keys were repaired. Each election begins a new term.
@@ -29,7 +30,7 @@ const LATE: i64 = 2;
 pub struct RepairedTerm(AtomicU64);
 
 impl RepairedTerm {
-    /// Returns whether the caller must repair the keys for `term`. Returns true only to the first caller.
+    /// Returns true to the first caller that passes a new Raft term. That caller must repair the leases.
     pub fn begin(&self, term: u64) -> bool {
         // ORDERING: Relaxed, it only picks one of several callers.
         self.0.fetch_max(term, Ordering::Relaxed) < term
@@ -52,21 +53,19 @@ impl Drop for RetryGuard<'_> {
     }
 }
 
-/// Repairs all keys whose leases an election up to `term` has extended. Writes only while the conditions of `fence`
-/// hold.
+/// Corrects the expiry of all keys whose leases were extended by an election. `term`: the newest known Raft term.
+/// Writes only while the conditions in `fence` hold, that is, while this process owns the lane.
 pub async fn repair_all(cluster: &Cluster, grants: &Grants, repaired: &RepairedTerm, fence: &[Compare], term: u64) {
     let mut guard = RetryGuard { repaired, term, done: false };
-    let maybe_extended = stream::iter(grants.maybe_extended(term));
-    let looked =
-        maybe_extended.map(|suspect| repair_lease(cluster, grants, fence, term, suspect)).buffer_unordered(AT_ONCE);
-    match looked.try_fold(0, |sum, moved| async move { Ok(sum + moved) }).await {
+    let repairs = stream::iter(grants.maybe_extended(term)).map(|old| repair_lease(cluster, grants, fence, term, old));
+    match repairs.buffer_unordered(AT_ONCE).try_fold(0, |sum, moved| async move { Ok(sum + moved) }).await {
         Ok(moved) => {
             guard.done = true;
             if moved > 0 {
                 tracing::info!(keys = moved, "corrected the expiry of keys after an election at the destination");
             }
         }
-        Err(error) => tracing::debug!(%error, "could not correct the expiry of keys after an election; retrying later"),
+        Err(error) => tracing::debug!(%error, "cannot correct the expiry of keys after an election; retrying later"),
     }
 }
 
@@ -78,14 +77,10 @@ async fn repair_lease(
     term: u64,
     (lease, bucket): (i64, Bucket),
 ) -> Result<usize> {
-    const ATTEMPT: &str = "ask when a lease from before an election ends";
-    let keys = Some(LeaseTimeToLiveOptions::new().with_keys());
-    let answer = cluster
-        .ask(ATTEMPT, |mut live| {
-            let keys = keys.clone();
-            async move { live.client.lease_time_to_live(lease, keys).await }
-        })
-        .await?;
+    let asked = cluster.ask("read when a lease from before an election ends", |mut live| async move {
+        live.client.lease_time_to_live(lease, Some(LeaseTimeToLiveOptions::new().with_keys())).await
+    });
+    let answer = asked.await?;
     let left = left(answer.ttl(), answer.granted_ttl());
     if left < 0 || answer.keys().is_empty() {
         grants.untrack(lease);
@@ -95,31 +90,29 @@ async fn repair_lease(
         grants.confirm(lease, term);
         return Ok(0);
     }
-    let better = grants.leases(&BTreeSet::from([bucket])).await?;
-    let Some(better) = better.get(&bucket).copied().filter(|better| *better != lease) else { return Ok(0) };
+    let new_lease = grants.leases(&BTreeSet::from([bucket])).await?;
+    let Some(new_lease) = new_lease.get(&bucket).copied().filter(|new_lease| *new_lease != lease) else { return Ok(0) };
     let mut moved = 0;
     for keys in answer.keys().chunks(KEYS_PER_TXN) {
-        if move_keys(cluster, fence, keys, lease, better).await? {
+        if move_keys(cluster, fence, keys, lease, new_lease).await? {
             moved += keys.len();
             continue;
         }
         // Another write has changed one of the keys, so each is moved alone.
         for key in keys {
-            moved += usize::from(move_keys(cluster, fence, std::slice::from_ref(key), lease, better).await?);
+            moved += usize::from(move_keys(cluster, fence, std::slice::from_ref(key), lease, new_lease).await?);
         }
     }
     grants.untrack(lease);
     Ok(moved)
 }
 
-/// Moves `keys` from `lease` to the lease `better`, if all of them are still under `lease`. Returns whether it did.
-async fn move_keys(cluster: &Cluster, fence: &[Compare], keys: &[Vec<u8>], lease: i64, better: i64) -> Result<bool> {
-    const ATTEMPT: &str = "move keys to a lease that ends on time";
+/// Moves `keys` from `lease` to the lease `new_lease`, if all of them are still under `lease`. Returns whether it did.
+async fn move_keys(cluster: &Cluster, fence: &[Compare], keys: &[Vec<u8>], lease: i64, new_lease: i64) -> Result<bool> {
     let same = keys.iter().map(|key| Compare::lease(key.clone(), CompareOp::Equal, lease));
     let compares: Vec<_> = fence.iter().cloned().chain(same).collect();
-    let options = PutOptions::new().with_lease(better).with_ignore_value();
+    let options = PutOptions::new().with_lease(new_lease).with_ignore_value();
     let puts: Vec<_> = keys.iter().map(|key| TxnOp::put(key.clone(), "", Some(options.clone()))).collect();
     let txn = Txn::new().when(compares).and_then(puts);
-    let answer = cluster.once(ATTEMPT, |mut live| async move { live.kv.txn(txn).await }).await?;
-    answer.map(|answer| answer.succeeded()).map_err(|error| cluster.fault(ATTEMPT, &error))
+    Ok(cluster.write("move keys to a lease that ends on time", txn).await?.is_some())
 }

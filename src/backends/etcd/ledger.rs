@@ -23,13 +23,14 @@ use etcd_client::proto::PbKeyValue;
 use serde::{Deserialize, Serialize};
 
 use super::layout::OURS;
-use crate::backends::conditional::Known;
+use crate::backends::conditional::StoredStream;
 use crate::error::{Error, Result};
 use crate::ledger::{Takeover, slot_of};
 use crate::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 
-/// LIMIT: the number of keys for a lane's positions. They take at most this many of the 128 operations that a
-/// transaction has by default. A commit that moves one partition writes about an eighth of all positions.
+/// LIMIT: how many keys (slots) store a lane's positions. A commit rewrites each slot in which a position has changed,
+/// so one changed position rewrites an eighth of all positions. Each such slot costs one operation, and by default etcd
+/// allows 128 per transaction.
 pub const SLOTS: usize = 8;
 
 /// The record of a stream, as the destination stores it.
@@ -67,7 +68,7 @@ pub struct Lane {
     pub create_revision: i64,
     pub number: u64,
     /// The heartbeat: the epoch that sent it, and its count.
-    pub beat: (u64, u64),
+    pub heartbeat: (u64, u64),
     pub checkpoint: Checkpoint,
     /// Whether the keys `epoch` and `number` were found.
     whole: (bool, bool),
@@ -76,7 +77,7 @@ pub struct Lane {
 /// The part of a stream's record that only the etcd backend needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// The revision of the last write to the stream's record; each claim writes it.
+    /// The etcd revision at which the stream's record was last written. Each claim writes the record.
     pub revision: i64,
     /// How often the lane count has changed; see [`Stream::division`].
     pub division: u64,
@@ -125,13 +126,14 @@ impl Names {
         LaneNames { root: format!("lane/{}/{division}/{lane}/", self.name) }
     }
 
-    /// Decodes the records of this stream from the rows under its keys. Returns `None` if there is no record.
+    /// Decodes this stream's state from its rows in etcd: `stream` and `base` are the rows of the keys with these
+    /// names, and `rows` are those of the lanes. Returns `None` if the row `stream` is missing.
     pub fn read(
         &self,
         stream: Option<PbKeyValue>,
         base: Option<PbKeyValue>,
         rows: Vec<PbKeyValue>,
-    ) -> Result<Option<Known<Own>>> {
+    ) -> Result<Option<StoredStream<Own>>> {
         let Some(record) = stream else { return Ok(None) };
         let Stream { format, owner, layout, extent, lanes, foreign, prefix, division, floor } =
             read_stream(&record.value)?;
@@ -157,7 +159,7 @@ impl Names {
         let (owner, scope) = (Owner(owner), Scope { layout, extent, lanes });
         let record_now = StreamRecord { format, owner, scope, foreign, lanes: lanes_now };
         let own = Own { revision: record.mod_revision, division };
-        Ok(Some(Known { record: record_now, place: prefix, floor, own }))
+        Ok(Some(StoredStream { record: record_now, target: prefix, floor, own }))
     }
 }
 
@@ -170,7 +172,7 @@ impl LaneNames {
         under(&format!("{}number", self.root))
     }
 
-    pub fn beat(&self) -> Vec<u8> {
+    pub fn heartbeat(&self) -> Vec<u8> {
         under(&format!("{}beat", self.root))
     }
 
@@ -194,10 +196,10 @@ impl Lane {
             "beat" => {
                 let text = std::str::from_utf8(&row.value).map_err(|_| broken())?;
                 let (epoch, count) = text.split_once(' ').ok_or_else(broken)?;
-                self.beat = (number(epoch.as_bytes())?, number(count.as_bytes())?);
+                self.heartbeat = (number(epoch.as_bytes())?, number(count.as_bytes())?);
             }
             _ if what.starts_with("at/") => self.checkpoint.merge(&positions(&row.value)?),
-            // A newer release wrote this key, and did not raise the format. So older releases may ignore the key.
+            // A newer release wrote this key without raising the format version, so it is safe to ignore.
             _ => {}
         }
         Ok(())
@@ -214,8 +216,8 @@ impl Lane {
     }
 
     pub fn record(&self) -> LaneRecord {
-        let beat = if self.beat.0 == self.epoch { self.beat.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, beat, checkpoint: self.checkpoint.clone() }
+        let heartbeat = if self.heartbeat.0 == self.epoch { self.heartbeat.1 } else { 0 };
+        LaneRecord { epoch: self.epoch, number: self.number, heartbeat, checkpoint: self.checkpoint.clone() }
     }
 }
 
@@ -231,7 +233,7 @@ pub fn read_stream(value: &[u8]) -> Result<Stream> {
     let Format { format } = serde_json::from_slice(value).map_err(|_| broken())?;
     if format > StreamRecord::FORMAT {
         return Err(Error::config(format!(
-            "read the record of a stream: it was written by a newer driftless (format {format}); use that version"
+            "cannot decode a stream's record: it was written by a newer driftless (format {format}); use that version"
         )));
     }
     serde_json::from_slice(value).map_err(|_| broken())
@@ -244,7 +246,7 @@ pub fn text(number: u64) -> Vec<u8> {
 
 /// Encodes `value` as JSON.
 pub fn json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|_| Error::bug("write the record of a stream: it cannot be encoded as JSON"))
+    serde_json::to_vec(value).map_err(|_| Error::bug("cannot encode the record of a stream as JSON"))
 }
 
 /// Encodes a whole checkpoint as JSON.
@@ -278,7 +280,7 @@ fn under(rest: &str) -> Vec<u8> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read the record of a stream: a key under `/driftless/` is damaged, or driftless did not write it")
+    Error::corrupt("cannot decode a stream's record: a key under `/driftless/` is damaged, or not from driftless")
 }
 
 #[cfg(test)]
@@ -328,7 +330,7 @@ mod tests {
             row(old.number(), b"9"),
             row(new.epoch(), b"8"),
             row(new.number(), b"4711"),
-            row(new.beat(), b"8 2"),
+            row(new.heartbeat(), b"8 2"),
         ];
         let used: Vec<_> = (0..SLOTS).filter_map(|n| Some((n, slot(&checkpoint, n).unwrap()?))).collect();
         assert_eq!(used.len(), SLOTS, "the partitions must use every slot");
@@ -342,7 +344,10 @@ mod tests {
         assert_eq!((known.floor, known.own), (7, Own { revision: 9, division: 3 }));
         let record = known.record;
         assert_eq!(record.lanes[0], LaneRecord { checkpoint: base.clone(), ..LaneRecord::default() });
-        assert_eq!(record.lanes[1], LaneRecord { epoch: 8, number: 4711, beat: 2, checkpoint: checkpoint.clone() });
+        assert_eq!(
+            record.lanes[1],
+            LaneRecord { epoch: 8, number: 4711, heartbeat: 2, checkpoint: checkpoint.clone() }
+        );
         assert!(names.read(None, None, rows.clone()).unwrap().is_none());
         rows.retain(|row| !row.key.ends_with(b"number") || row.key.starts_with(&old.all()));
         assert!(read(rows).is_err(), "a lane without a commit number must be refused");

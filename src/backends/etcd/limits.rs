@@ -1,17 +1,18 @@
 //! Measures how much one transaction of a cluster can hold. etcd does not report its limits, so we send requests that
 //! exceed them.
 //!
-//! There are two such requests, and neither changes anything. One holds only comparisons, more of them than a
-//! transaction may have. The other is larger than any message that the server accepts, and its refusal names the limit.
+//! There are two kinds of such requests, and neither changes anything. The first has too many comparisons for one
+//! transaction. The second has too many bytes, and the server's refusal names the limit.
 //! A limit that cannot be measured is assumed to be etcd's default.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn};
 
 use super::connect::Cluster;
 use super::fault::{Cause, cause};
 use super::ledger::{self, SLOTS};
+use super::lock;
 use crate::convert::Largest;
 use crate::error::{Error, Result};
 use crate::model::Layout;
@@ -19,20 +20,22 @@ use crate::sink::Limits;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
-/// LIMIT: the largest transaction that driftless sends. It delays other requests by some ten milliseconds; a larger one
-/// would not make a copy faster.
+/// LIMIT: the largest transaction that driftless sends. One of this size delays the cluster's other requests by some
+/// ten milliseconds. Larger transactions would not make a copy faster.
 const MAX_TXN: TxnSize = TxnSize { ops: 2_048, bytes: 3 << 20 };
 /// How many operations a commit needs besides its changes: for the lane's number and its positions.
 const RECORD_OPS: usize = 1 + SLOTS;
-/// LIMIT: the fewest operations with which a transaction still has room for changes.
+/// LIMIT: the lowest `--max-txn-ops` that driftless accepts. A transaction needs room for changes besides the lane's
+/// record.
 const LEAST_OPS: usize = 16;
-/// The server accepts messages that are this many bytes larger than its limit for a request.
+/// etcd's limit for a gRPC message is this many bytes above its `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;
 /// LIMIT: bytes of a request reserved for the lane's record and for framing.
 const RECORD: usize = 96 << 10;
 /// LIMIT: bytes of an operation besides its key and value.
 const OP_OVERHEAD: usize = 40;
-/// LIMIT: if the cluster refuses a single item that is smaller than this, the item's size is not the cause.
+/// LIMIT: the smallest item that can count as too large, in bytes. If the cluster refuses a smaller item, driftless
+/// assumes another cause, and does not leave the item out.
 const MIN_OVERSIZED_ITEM: usize = 64 << 10;
 /// LIMIT: concurrent commits of a lane. The cluster receives the next commit while it writes the previous one to disk.
 pub const IN_FLIGHT: usize = 2;
@@ -55,37 +58,33 @@ pub struct MeasuredLimits {
 }
 
 impl MeasuredLimits {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<TxnSize>> {
-        self.max_txn.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the measured limits, or etcd's defaults if they were not measured.
     pub fn max_txn(&self) -> TxnSize {
-        self.lock().unwrap_or(ETCD_DEFAULT)
+        lock(&self.max_txn).unwrap_or(ETCD_DEFAULT)
     }
 
     /// Measures the limits, unless they are known.
     pub async fn learn(&self, cluster: &Cluster) -> Result<()> {
-        if self.lock().is_some() {
+        if lock(&self.max_txn).is_some() {
             return Ok(());
         }
         let max_txn = TxnSize { ops: ops(cluster).await?, bytes: bytes(cluster).await? };
         if max_txn.ops < LEAST_OPS {
             return Err(Error::config(format!(
-                "write to the cluster: it accepts only {} operations in one transaction; set etcd's --max-txn-ops to \
-                 {LEAST_OPS} or more",
+                "cannot write to the cluster: it accepts only {} operations in one transaction; set etcd's \
+                 --max-txn-ops to {LEAST_OPS} or more",
                 max_txn.ops
             )));
         }
         if max_txn.bytes < MAX_TXN.bytes {
             self.largest.limit(max_txn.bytes.saturating_sub(cluster.options().prefix.len()));
         }
-        self.lock().get_or_insert(max_txn);
+        lock(&self.max_txn).get_or_insert(max_txn);
         Ok(())
     }
 
-    /// Notes that the cluster refused a request that held only one item, of `item` bytes. Returns false if the item is
-    /// too small to be the cause.
+    /// Lowers the item size limit after the cluster refused a single item of `item` bytes. If the item is too small to
+    /// be the cause, changes nothing and returns false.
     pub fn refused(&self, item: usize) -> bool {
         let is_oversized = item >= MIN_OVERSIZED_ITEM;
         if is_oversized {
@@ -94,11 +93,12 @@ impl MeasuredLimits {
         is_oversized
     }
 
-    /// Lowers the limits after the cluster refused a commit as too large, because etcd was restarted with lower limits.
-    /// If the commit had `too_many` operations, driftless measures again. Otherwise the limit becomes half its bytes.
+    /// Lowers the limits after the cluster refused a commit of `txn_size` as too large. This happens if etcd was
+    /// restarted with lower limits. If the commit had too many operations (`too_many`), driftless measures the limits
+    /// again. Otherwise the byte limit drops to half the size of the commit.
     pub fn shrink(&self, too_many: bool, txn_size: TxnSize) {
         let known = self.max_txn();
-        *self.lock() = match too_many {
+        *lock(&self.max_txn) = match too_many {
             true => None,
             false => Some(TxnSize { bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10), ..known }),
         };
@@ -143,14 +143,9 @@ async fn ops(cluster: &Cluster) -> Result<usize> {
 }
 
 async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
-    const ATTEMPT: &str = "ask how many operations a transaction may have";
-    let answer = cluster
-        .try_ask(ATTEMPT, |mut live| async move {
-            let compare = Compare::version(ledger::streams(), CompareOp::Equal, 0);
-            live.kv.txn(Txn::new().when(vec![compare; count])).await
-        })
-        .await?;
-    match answer {
+    const ATTEMPT: &str = "find out how many operations a transaction may have";
+    let compare = Compare::version(ledger::streams(), CompareOp::Equal, 0);
+    match cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().when(vec![compare.clone(); count]))).await? {
         Ok(_) => Ok(true),
         Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => Ok(false),
         Err(error) => Err(cluster.fault(ATTEMPT, &error)),
@@ -159,11 +154,8 @@ async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
 
 /// Measures how many bytes a request can have, up to [`MAX_TXN`].
 async fn bytes(cluster: &Cluster) -> Result<usize> {
-    const ATTEMPT: &str = "ask how large a transaction may be";
-    let answer = cluster.once(ATTEMPT, |mut live| async move {
-        let compare = Compare::value(ledger::streams(), CompareOp::Equal, vec![0; MAX_TXN.bytes + GRPC_OVERHEAD]);
-        live.kv.txn(Txn::new().when([compare])).await
-    });
+    let compare = Compare::value(ledger::streams(), CompareOp::Equal, vec![0; MAX_TXN.bytes + GRPC_OVERHEAD]);
+    let answer = cluster.once("find out how large a transaction may be", |live| live.txn(Txn::new().when([compare])));
     Ok(match answer.await {
         Ok(Ok(_)) => MAX_TXN.bytes,
         Ok(Err(ClientError::GRpcStatus(status))) => parse_limit(status.message())

@@ -14,18 +14,17 @@
 //! | `cut`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
 //! | `watch` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
 //! | `source` | the control side of a source: reads its head, and opens its stream of changes |
-//! | `check` | finds problems before they matter |
+//! | `check` | checks a cluster before a pipeline uses it |
 //! | `ledger` | the stream records at a destination: keys, values; pure |
-//! | `sink`, `claim` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
+//! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
 //! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
 //! | `grant`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
-//! | `limits` | how much one transaction at a destination can hold |
+//! | `limits` | measures how much one transaction at a destination can hold |
 //!
 //! driftless only reads a source: it never grants, keeps alive or revokes a lease there.
 
 pub mod body;
 pub mod check;
-mod claim;
 pub mod connect;
 mod convert;
 mod cut;
@@ -57,7 +56,7 @@ pub use sink::EtcdSink;
 pub use source::EtcdSource;
 pub use store::EtcdStore;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::backends::Registration;
 use crate::model::Backend;
@@ -73,3 +72,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
     events: None,
 };
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

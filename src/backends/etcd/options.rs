@@ -25,7 +25,7 @@ pub struct Options {
     pub peers: Vec<String>,
     /// The prefix of every key; it begins with a slash in Teleport's layout.
     pub prefix: String,
-    /// How items are stored.
+    /// Whether keys and values are stored in Teleport's format or raw.
     pub layout: Layout,
     /// Client certificate and key, as PEM files.
     pub identity: Option<(PathBuf, PathBuf)>,

@@ -8,20 +8,20 @@ use std::collections::VecDeque;
 
 use super::layout::after_all;
 
-/// LIMIT: how many keys a request may make the server count. That takes some milliseconds, about as long as a full page
-/// takes anyway.
+/// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
+/// as reading a full page.
 const MAX_COUNTED: i64 = 10_000;
 /// LIMIT: concurrent scans whose branch is cached. After an eviction, the scan's next request covers its whole range.
 const MAX_SCANS: usize = 64;
 
-/// The branch for the next page of each scan, by the key at which that page begins. See [`Branch`].
+/// Remembers which [`Branch`] each running scan reads next. A scan is identified by the first key of its next page.
 #[derive(Debug, Default)]
 pub(super) struct Branches(VecDeque<(Vec<u8>, Branch)>);
 
 /// A branch: keys that begin with the same bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Branch {
-    /// Number of shared leading bytes.
+    /// How many leading bytes all keys of the branch share.
     shared: usize,
     /// By how many bytes to shorten the shared prefix when this branch has no more keys.
     up: usize,
@@ -33,7 +33,7 @@ pub(super) struct Answer<'a> {
     pub(super) until: Vec<u8>,
     /// The first and the last key of the page, if it has any.
     pub(super) keys: Option<(&'a [u8], &'a [u8])>,
-    /// Whether there are more keys between the last one and `until`.
+    /// Whether the requested range has more keys after this page.
     pub(super) more: bool,
     /// Number of keys in the requested range.
     pub(super) count: i64,
@@ -46,8 +46,8 @@ impl Branches {
         found.and_then(|at| self.0.remove(at)).map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
-    /// Returns the key at which the scan continues, and remembers the branch for it. Returns `None` after the last page
-    /// before `end`.
+    /// Returns the key at which the scan's next page begins, and remembers the branch of that page. Returns `None` if
+    /// the scan has reached `end`.
     pub(super) fn next(&mut self, branch: Branch, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
         let (from, branch) = match answer.keys {
             Some((first, last)) if answer.more => {
@@ -72,8 +72,8 @@ impl Branches {
 }
 
 impl Branch {
-    /// Returns where a request that begins at the key `from` ends (exclusive). `end`: the end of the whole range; a
-    /// zero byte means that it has none.
+    /// Returns the end (exclusive) of the range to request for a page that begins at the key `from`. That is the end of
+    /// this branch, or `end` if that comes first. `end`: the end of the whole scan; a single zero byte means unbounded.
     pub(super) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
         let branch = after_all(from.get(..self.shared).unwrap_or(from));
         let within = branch != b"\0" && (end == b"\0" || branch.as_slice() < end);

@@ -24,7 +24,7 @@ pub fn between(revision: i64, at: Micros) -> Position {
     Position::at(format!("{revision:019}+{at:019}"))
 }
 
-/// Returns the time in a position that [`between`] made; 0 for any other position.
+/// Returns the time in the position of a lease renewal (see [`between`]), or 0 for any other position.
 pub fn time(position: &Position) -> Micros {
     let text = position.boundary().and_then(|text| std::str::from_utf8(text).ok());
     text.and_then(|text| text.split_once('+')).and_then(|(_, at)| at.parse().ok()).unwrap_or(0)
@@ -32,7 +32,7 @@ pub fn time(position: &Position) -> Micros {
 
 /// Returns the revision of a position; 0 at the start.
 pub fn revision(position: &Position) -> Result<i64> {
-    let broken = || Error::corrupt("read a position of an etcd cluster: it is not a revision");
+    let broken = || Error::corrupt("cannot read a position of an etcd cluster: it is not a revision");
     let text = position.boundary().ok_or_else(broken)?;
     if text.is_empty() {
         return Ok(0);

@@ -5,17 +5,17 @@
 //! ended, the row is read again, because another write may have given the key a newer lease.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use etcd_client::proto::{PbKeyValue, PbTxnOpResponse};
-use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp};
+use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
+use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
 
-use super::body;
 use super::connect::{Cluster, MAX_ANSWER, Reply};
 use super::fault::{Cause, cause};
 use super::layout::Keys;
-use super::lease::{self, Ends, Leases};
+use super::lease::{self, LeaseEnd, Leases};
 use super::page_bounds::{Answer, Branches};
+use super::{body, lock};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Op};
 use crate::telemetry;
@@ -36,13 +36,13 @@ pub(super) struct Reader {
     pub(super) leases: Leases,
     /// The revision to read at; `None`: the newest.
     at: Option<i64>,
-    guess: Arc<Mutex<Guess>>,
+    guess: Arc<Mutex<Estimates>>,
     branches: Arc<Mutex<Branches>>,
 }
 
 /// Estimates for the size of the next request.
 #[derive(Clone, Copy, Debug)]
-struct Guess {
+struct Estimates {
     /// The expected size of a row in bytes.
     row: usize,
     /// How many operations the server accepts in one transaction.
@@ -52,9 +52,9 @@ struct Guess {
 }
 
 impl Cluster {
-    /// Returns the identity of the cluster that answers now. A connection can outlive its cluster: another one may have
+    /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
-    pub async fn number(&self) -> Result<u64> {
+    pub async fn current_id(&self) -> Result<u64> {
         Reader::new(self).newest().await.map(|(cluster, _)| cluster)
     }
 }
@@ -68,7 +68,7 @@ impl Reader {
             leases: Leases::new(cluster),
             at: None,
             // LIMIT: the first guess is high, so the first page is small. Its rows then correct the guess.
-            guess: Arc::new(Mutex::new(Guess { row: 8 << 10, ops: MAX_OPS, reported: false })),
+            guess: Arc::new(Mutex::new(Estimates { row: 8 << 10, ops: MAX_OPS, reported: false })),
             branches: Arc::default(),
         }
     }
@@ -78,28 +78,22 @@ impl Reader {
         Self { at: revision, ..self.clone() }
     }
 
-    fn guess<T>(&self, f: impl FnOnce(&mut Guess) -> T) -> T {
-        f(&mut self.guess.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn branches<T>(&self, f: impl FnOnce(&mut Branches) -> T) -> T {
-        f(&mut self.branches.lock().unwrap_or_else(PoisonError::into_inner))
+    fn guess<T>(&self, f: impl FnOnce(&mut Estimates) -> T) -> T {
+        f(&mut lock(&self.guess))
     }
 
     /// Asks for the cluster's identity and its newest revision.
     pub(super) async fn newest(&self) -> Result<(u64, i64)> {
-        const ATTEMPT: &str = "ask for the newest revision";
-        let asked = self.cluster.ask(ATTEMPT, |mut live| {
-            let key = self.keys.first(b"");
-            async move { live.kv.get(key, Some(GetOptions::new().with_count_only())).await }
-        });
-        let answer = asked.await?;
-        let header = answer.header().ok_or_else(|| Error::corrupt(format!("{ATTEMPT}: the answer has no header")))?;
+        const ATTEMPT: &str = "read the newest revision";
+        let (key, options) = (self.keys.first(b""), GetOptions::new().with_count_only());
+        let answer = self.cluster.ask(ATTEMPT, |live| live.get(key.clone(), options.clone())).await?;
+        let headless = || Error::corrupt(format!("cannot {ATTEMPT}: the response has no header"));
+        let header = answer.header().ok_or_else(headless)?;
         Ok((header.cluster_id(), header.revision()))
     }
 
-    /// Checks whether a revision can be read. The inner error says whether it is compacted or has not happened yet.
-    pub(super) async fn look_at(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
+    /// Tries to read at `revision`. If the revision is compacted or in the future, the inner result has etcd's error.
+    pub(super) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
         let options = GetOptions::new().with_count_only().with_revision(revision);
         Ok(self.get_once(attempt, &self.keys.first(b""), &options).await?.map(drop))
     }
@@ -122,7 +116,7 @@ impl Reader {
         bytes: usize,
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
-        let branch = self.branches(|branches| branches.take(from));
+        let branch = lock(&self.branches).take(from);
         loop {
             let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, MAX_KEYS));
             let until = branch.until(from, end);
@@ -132,8 +126,7 @@ impl Reader {
                     let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
                     self.learn(&rows);
                     let keys = rows.first().zip(rows.last()).map(|(first, last)| (&first.key[..], &last.key[..]));
-                    let next =
-                        self.branches(|branches| branches.next(branch, Answer { until, keys, more, count }, end));
+                    let next = lock(&self.branches).next(branch, Answer { until, keys, more, count }, end);
                     return Ok((rows, next));
                 }
                 Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {
@@ -153,20 +146,9 @@ impl Reader {
             let count = self.guess(|guess| (MAX_ANSWER / 4 / guess.row).clamp(1, guess.ops)).min(left.len());
             let (now, later) = left.split_at(count);
             let gets: Vec<TxnOp> = now.iter().map(|key| TxnOp::get(key.clone(), Some(self.options()))).collect();
-            let answer = self
-                .cluster
-                .try_ask(ATTEMPT, |mut live| {
-                    let question = Txn::new().and_then(gets.clone());
-                    async move { live.kv.txn(question).await }
-                })
-                .await?;
-            match answer {
+            match self.cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().and_then(gets.clone()))).await? {
                 Ok(answer) => {
-                    for part in answer.0.responses {
-                        if let Some(PbTxnOpResponse::ResponseRange(range)) = part.response {
-                            found.extend(range.kvs);
-                        }
-                    }
+                    found.extend(ranges(answer).into_iter().flatten());
                     left = later;
                 }
                 Err(error) if count > 1 => match cause(&error) {
@@ -185,14 +167,14 @@ impl Reader {
     pub(super) async fn push(&self, mut rows: Vec<PbKeyValue>, batch: &mut Batch, table: u16) -> Result<()> {
         // Rows of another layout are dropped first, because they need no expiry.
         rows.retain(|row| self.keys.key(&row.key).is_some());
-        let mut ends = self.leases.ends(&leases_of(&rows)).await?;
-        let gone = |row: &PbKeyValue, ends: &HashMap<i64, Ends>| ends.get(&row.lease) == Some(&Ends::Gone);
+        let mut ends = self.leases.ends(&leases_of(rows.iter())).await?;
+        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>| ends.get(&row.lease) == Some(&LeaseEnd::Gone);
         let again: Vec<Vec<u8>> = rows.iter().filter(|row| gone(row, &ends)).map(|row| row.key.clone()).collect();
         if !again.is_empty() {
             let present = self.at(None);
             let mut newer: HashMap<_, _> =
                 present.rows(&again).await?.into_iter().map(|row| (row.key.clone(), row)).collect();
-            ends.extend(self.leases.ends(&newer.values().map(|row| row.lease).filter(|id| *id != 0).collect()).await?);
+            ends.extend(self.leases.ends(&leases_of(newer.values())).await?);
             let newest = |row: PbKeyValue| if gone(&row, &ends) { newer.remove(&row.key) } else { Some(row) };
             rows = rows.into_iter().filter_map(newest).collect();
         }
@@ -206,23 +188,23 @@ impl Reader {
                 unreadable += 1;
             }
         }
-        self.left_out(unreadable);
+        self.report_unreadable(unreadable);
         Ok(())
     }
 
     /// Appends the body of a row to `out`. Returns false if the row's value cannot be read.
-    pub(super) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, Ends>, out: &mut Vec<u8>) -> Result<bool> {
+    pub(super) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, out: &mut Vec<u8>) -> Result<bool> {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
-            Some(Ends::At(at, granted)) => (Some(*at), *granted),
-            Some(Ends::Gone) | None => (Some(lease::soon()?), 0),
+            Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
+            Some(LeaseEnd::Gone) | None => (Some(lease::imminent_end()?), 0),
         };
         body::begin(expires, row.mod_revision, granted, out);
         Ok(self.keys.value(&row.value, out))
     }
 
     /// Reports how many rows had a value that could not be read.
-    pub(super) fn left_out(&self, unreadable: u64) {
+    pub(super) fn report_unreadable(&self, unreadable: u64) {
         if unreadable > 0 {
             let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
             telemetry::unreadable(&self.cluster.options().stream, unreadable, first);
@@ -240,12 +222,7 @@ impl Reader {
     }
 
     async fn get_once(&self, attempt: &str, from: &[u8], options: &GetOptions) -> Result<Reply<GetResponse>> {
-        self.cluster
-            .try_ask(attempt, |mut live| {
-                let (from, options) = (from.to_vec(), options.clone());
-                async move { live.kv.get(from, Some(options)).await }
-            })
-            .await
+        self.cluster.try_ask(attempt, |live| live.get(from.to_vec(), options.clone())).await
     }
 
     /// Translates an error. If the cluster has compacted the fixed revision, the error is transient, and the caller
@@ -254,7 +231,7 @@ impl Reader {
     fn failed(&self, attempt: &str, error: &ClientError) -> Error {
         match (cause(error), self.at) {
             (Cause::Compacted, Some(revision)) => Error::transient(format!(
-                "{attempt}: the cluster compacted revision {revision} during the read; retrying with a newer one"
+                "cannot {attempt}: the cluster compacted revision {revision} during the read; retrying with a newer one"
             )),
             _ => self.cluster.fault(attempt, error),
         }
@@ -269,6 +246,15 @@ impl Reader {
     }
 }
 
-fn leases_of(rows: &[PbKeyValue]) -> BTreeSet<i64> {
-    rows.iter().map(|row| row.lease).filter(|lease| *lease != 0).collect()
+fn leases_of<'a>(rows: impl Iterator<Item = &'a PbKeyValue>) -> BTreeSet<i64> {
+    rows.map(|row| row.lease).filter(|lease| *lease != 0).collect()
+}
+
+/// Returns the rows that each read of a transaction has found.
+pub(super) fn ranges(answer: TxnResponse) -> Vec<Vec<PbKeyValue>> {
+    let range = |part: PbTxnOpResponse| match part {
+        PbTxnOpResponse::ResponseRange(PbRangeResponse { kvs, .. }) => Some(kvs),
+        _ => None,
+    };
+    answer.0.responses.into_iter().filter_map(|part| part.response.and_then(range)).collect()
 }

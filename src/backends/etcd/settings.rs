@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 use crate::backends::etcd::{BACKEND, Options, Role, body, endpoint};
 use crate::convert::columns::{Columns, ItemColumns};
 use crate::error::Result;
@@ -74,8 +74,8 @@ impl Settings for EtcdSettings {
         settings_of(other) == Some(self)
     }
 
-    /// Both sides may be the same cluster if their keys are separate.
-    fn same_place(&self, other: &dyn Settings) -> Option<&'static str> {
+    /// Source and destination may be the same cluster if their prefixes do not overlap.
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         let other = settings_of::<Self>(other)?;
         let is_one = self.options.peers.iter().any(|peer| other.options.peers.contains(peer));
         (is_one && !self.is_apart(other)).then_some("keys of one cluster")
@@ -86,8 +86,9 @@ impl Settings for EtcdSettings {
         SourceTraits { forgets: true, extent, ..SourceTraits::default() }
     }
 
-    /// Returns the prefix, which must not change: driftless would write a second copy, and never delete the first.
-    fn written_place(&self, source: &dyn Settings) -> String {
+    /// Returns the destination's prefix as text. driftless records it, and refuses to continue if the prefix changes
+    /// later. Otherwise it would write a second copy under the new prefix, and never delete the first.
+    fn written_part(&self, source: &dyn Settings) -> String {
         let source = settings_of::<Self>(source).map(|source| source.prefix.as_deref().unwrap_or_default());
         self.prefix.as_deref().or(source).map_or_else(String::new, |prefix| format!(", under {prefix:?}"))
     }
@@ -108,13 +109,13 @@ impl Settings for EtcdSettings {
         keys
     }
 
-    fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, wanted, side)
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, pipeline, side)
     }
 }
 
 impl EtcdSettings {
-    /// Whether the two sides of a pipeline have no key in common, even if they are the same cluster.
+    /// Returns whether the two prefixes do not overlap, so that source and destination can share one cluster.
     pub(super) fn is_apart(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
         let (ours, theirs) = (ours.or(theirs).unwrap_or_default(), theirs.or(ours).unwrap_or_default());
@@ -151,7 +152,7 @@ fn peers(keys: &Section<'_>, insecure: bool) -> Result<Vec<String>> {
             peers.push(peer);
         }
     }
-    if peers.iter().any(|peer| peer.starts_with("http:")) && keys.says("tls_cert_file") {
+    if peers.iter().any(|peer| peer.starts_with("http:")) && keys.has_value("tls_cert_file") {
         let what = "has no effect on an `http://` address in `peers`; use `https://` there";
         return Err(keys.wrong("tls_cert_file", what));
     }

@@ -24,17 +24,17 @@ impl EtcdSource {
 }
 
 impl Source for EtcdSource {
-    crate::without!(repin, kept, keep, strained);
+    crate::without!(repin, kept, keep, is_near_limit);
 
-    /// Reads the head. Lease renewals move the head too, so this first waits until the open tail has read its pending
-    /// leases.
+    /// Returns the source's newest position. A lease renewal is a change too, so this waits until the open tail has
+    /// polled its pending leases.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
-            self.shared.want(revision);
+            self.shared.raise_target(revision);
             self.shared.settled().await;
             let newest = position::position(revision);
-            let head = self.shared.given().filter(|given| *given > newest).unwrap_or(newest);
+            let head = self.shared.delivered().filter(|delivered| *delivered > newest).unwrap_or(newest);
             Ok([(position::partition(cluster), head)].into_iter().collect())
         })
     }
@@ -53,7 +53,7 @@ impl Source for EtcdSource {
         })
     }
 
-    fn concern(&self) -> Option<String> {
-        self.shared.concern(self.reader.cluster.options().lease_budget)
+    fn problem(&self) -> Option<String> {
+        self.shared.warning(self.reader.cluster.options().lease_budget)
     }
 }

@@ -50,7 +50,7 @@ impl EtcdStore {
     async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
         let keys = &self.reader.keys;
         let (from, to) = bounds_of(&range.name)?;
-        let after = after.boundary().ok_or_else(|| Error::bug("scan keys: the range was already read to its end"))?;
+        let after = after.boundary().ok_or_else(|| Error::bug("cannot scan keys: the range was read to its end"))?;
         let mut next = keys.first(&from);
         // If `after` is empty or before the range, the scan starts at the beginning of the range.
         if !after.is_empty() && *after >= *from {
@@ -60,13 +60,13 @@ impl EtcdStore {
         let table = batch.table(&self.table);
         loop {
             let wanted = fill_bytes.saturating_sub(batch.bytes());
-            let (rows, behind) = self.reader.page(&next, &end, wanted).await?;
+            let (rows, next_page) = self.reader.page(&next, &end, wanted).await?;
             self.reader.push(rows, &mut batch, table).await?;
-            let Some(behind) = behind else {
+            let Some(next_page) = next_page else {
                 batch.mark(Position::End);
                 return Ok(batch);
             };
-            next = behind;
+            next = next_page;
             if batch.bytes() >= fill_bytes
                 && let Some(last) = batch.len().checked_sub(1)
                 && !batch.row(last).key.is_empty()
@@ -76,14 +76,6 @@ impl EtcdStore {
                 return Ok(batch);
             }
         }
-    }
-
-    async fn find(&self, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
-        let stored: Vec<Vec<u8>> = keys.iter().map(|key| self.reader.keys.stored(key)).collect();
-        let rows = self.reader.rows(&stored).await?;
-        let table = batch.table(&self.table);
-        self.reader.push(rows, &mut batch, table).await?;
-        Ok(batch)
     }
 }
 
@@ -105,7 +97,7 @@ impl Store for EtcdStore {
                     Ok(())
                 }
                 (0, _) => Err(Error::refused(format!(
-                    "copy the keys under {:?}: there are none; set `prefix` to the one in Teleport's configuration",
+                    "cannot copy the keys under {:?}: there are none; set `prefix` as in Teleport's configuration",
                     options.prefix
                 ))),
                 _ => Ok(()),
@@ -135,8 +127,14 @@ impl Store for EtcdStore {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
-        Box::pin(self.find(keys, batch))
+    fn get<'a>(&'a self, _: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let stored: Vec<Vec<u8>> = keys.iter().map(|key| self.reader.keys.stored(key)).collect();
+            let rows = self.reader.rows(&stored).await?;
+            let table = batch.table(&self.table);
+            self.reader.push(rows, &mut batch, table).await?;
+            Ok(batch)
+        })
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
@@ -150,7 +148,7 @@ impl Store for EtcdStore {
 
 fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     // The error does not repeat the name of the range, because that name contains keys.
-    bounds(name).ok_or_else(|| Error::corrupt("read a range in the checkpoint: it is not a range of etcd keys"))
+    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of etcd keys"))
 }
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: the HTTP/2 flow-control window of a stream, in bytes. It allows 25 MB/s at a round trip of 80 ms.
 const STREAM_WINDOW: u32 = 2 << 20;
-/// LIMIT: the size of a file. Certificates and keys are a few KiB; a bundle of all of an operating system's authorities
-/// is smaller than this.
+/// LIMIT: the size of a certificate, key or password file. Even the bundle of all of an operating system's certificate
+/// authorities is smaller.
 const MAX_FILE: u64 = 4 << 20;
 
 /// Returns the endpoint of each peer, in the order of the configuration.
@@ -34,7 +34,7 @@ pub fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
 }
 
 fn endpoint(peer: &str, options: &Options, tls: Option<&(ClientTlsConfig, Arc<Verifier>)>) -> Result<Endpoint> {
-    let wrong = |what: &str| Error::config(format!("connect to {peer}: {what}"));
+    let wrong = |what: &str| Error::config(format!("cannot connect to {peer}: {what}"));
     let endpoint = Endpoint::from_shared(peer.to_owned())
         .map_err(|_| wrong("it is not an address such as https://etcd-1:2379"))?
         .connect_timeout(options.dial_timeout)
@@ -72,11 +72,11 @@ fn verifier(options: &Options) -> Result<Verifier> {
 /// Reads one of the small files that the configuration names. `key`: the configuration key that names it.
 pub fn read(key: &str, path: &Path) -> Result<Vec<u8>> {
     use std::io::Read as _;
-    let failed = |error: std::io::Error| Error::config(format!("read {key} {}", path.display())).because(error);
+    let failed = |error: std::io::Error| Error::config(format!("cannot read {key} {}", path.display())).because(error);
     let mut bytes = Vec::new();
     std::fs::File::open(path).map_err(failed)?.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > MAX_FILE {
-        return Err(Error::config(format!("read {key} {}: it is larger than 4 MiB", path.display())));
+        return Err(Error::config(format!("cannot read {key} {}: it is larger than 4 MiB", path.display())));
     }
     Ok(bytes)
 }

@@ -1,7 +1,7 @@
 //! Converts a commit's changes into operations of one transaction. Pure: the caller passes the clock and the leases.
 //!
 //! Invariant: the operations name no key twice, because etcd refuses that, and never overwrite our own records. A row
-//! that has expired by the time of the write is deleted instead: it must neither stay forever nor come back.
+//! that has already expired is deleted instead of written. Otherwise it could stay forever, or come back.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,7 +15,7 @@ use crate::model::{Changes, Layout, Micros, Op, Row};
 
 /// What a commit does with one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What<'a> {
+enum KeyWrite<'a> {
     Delete,
     Put(&'a [u8], Option<Bucket>),
 }
@@ -24,7 +24,7 @@ enum What<'a> {
 pub struct Folded<'a> {
     keys: &'a Keys,
     /// Stored keys, each with what happens to it.
-    rows: Vec<(Vec<u8>, What<'a>)>,
+    rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
     /// Whether the commit also deletes all other keys of the layout.
     pub clears: bool,
     /// The buckets of expiry times for which the rows need a lease.
@@ -40,7 +40,7 @@ impl<'a> Folded<'a> {
         for row in changes.iter() {
             if row.op == Op::Clear {
                 if keys.layout() == Layout::Raw {
-                    return Err(Error::bug("write changes: a raw etcd source must not clear the whole destination"));
+                    return Err(Error::bug("cannot write changes: a raw etcd source must not clear the destination"));
                 }
                 folded.clears = true;
                 folded.rows.clear();
@@ -57,16 +57,17 @@ impl<'a> Folded<'a> {
             }
         }
         let buckets = folded.rows.iter().filter_map(|(_, what)| match what {
-            What::Put(_, bucket) => *bucket,
-            What::Delete => None,
+            KeyWrite::Put(_, bucket) => *bucket,
+            KeyWrite::Delete => None,
         });
         folded.buckets = buckets.collect();
         Ok(folded)
     }
 
-    /// Returns how many operations the changes take at most, including those that delete all other keys.
+    /// Returns an upper bound for the number of operations that the changes need. If the commit clears the destination,
+    /// this includes the range deletes between the written keys.
     pub fn len(&self) -> usize {
-        let puts = self.rows.iter().filter(|(_, what)| *what != What::Delete).count();
+        let puts = self.rows.iter().filter(|(_, what)| *what != KeyWrite::Delete).count();
         if self.clears { 2 * puts + 1 } else { self.rows.len() }
     }
 
@@ -80,7 +81,7 @@ impl<'a> Folded<'a> {
     /// already deleted all keys.
     pub fn operations(mut self, leases: &HashMap<Bucket, i64>, cleared: bool, out: &mut Vec<TxnOp>) -> Result<()> {
         if self.clears {
-            self.rows.retain(|(_, what)| *what != What::Delete);
+            self.rows.retain(|(_, what)| *what != KeyWrite::Delete);
             if !cleared {
                 self.clear_around(out);
             }
@@ -89,13 +90,13 @@ impl<'a> Folded<'a> {
             let options = |bucket: Option<Bucket>| match bucket.map(|bucket| leases.get(&bucket)) {
                 None => Ok(PutOptions::new()),
                 Some(Some(lease)) => Ok(PutOptions::new().with_lease(*lease)),
-                Some(None) => Err(Error::bug("write changes: no lease was granted for a key that expires")),
+                Some(None) => Err(Error::bug("cannot write changes: no lease was granted for a key that expires")),
             };
             out.push(match what {
-                What::Delete => TxnOp::delete(key, None),
-                What::Put(value, bucket) => {
+                KeyWrite::Delete => TxnOp::delete(key, None),
+                KeyWrite::Put(value, bucket) => {
                     let value = self.keys.stored_value(value);
-                    let value = value.ok_or_else(|| Error::bug("write changes: the value of a put is empty"))?;
+                    let value = value.ok_or_else(|| Error::bug("cannot write changes: the value of a put is empty"))?;
                     TxnOp::put(key, value, Some(options(bucket)?))
                 }
             });
@@ -119,17 +120,16 @@ impl<'a> Folded<'a> {
     }
 }
 
-fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<What<'a>> {
+fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
     Ok(match row.op {
-        Op::Delete | Op::Clear => What::Delete,
+        Op::Delete | Op::Clear => KeyWrite::Delete,
         // An etcd source sends whole rows, and driftless completes the rows of other backends before this.
-        Op::Patch => {
-            return Err(Error::bug("write changes: etcd accepts only whole rows, but a change has only a part of one"));
-        }
+        Op::Patch => return Err(Error::bug("cannot write changes: etcd accepts only whole rows, not patches")),
         Op::Put => {
             let body = Body::decode(row.body)?;
             let unstorable = layout == Layout::Teleport && body.value.is_empty();
-            if unstorable || body.expired(now) { What::Delete } else { What::Put(body.value, body.expires.map(bucket)) }
+            let delete = unstorable || body.expired(now);
+            if delete { KeyWrite::Delete } else { KeyWrite::Put(body.value, body.expires.map(bucket)) }
         }
     })
 }
@@ -138,13 +138,14 @@ fn stored(key: &[u8], keys: &Keys) -> Result<Vec<u8>> {
     let stored = keys.stored(key);
     if stored.starts_with(OURS) {
         return Err(Error::rejected(
-            "write changes: a key would begin with /driftless/, which is for driftless' own records; change `prefix`",
+            "cannot write changes: a key would begin with /driftless/, which is for driftless' own records; change \
+             `prefix`",
         ));
     }
     if stored.is_empty() {
         return Err(Error::rejected(
-            "write changes: a key of the source is the same as its `prefix`, so it would be empty in the destination; \
-             set a `prefix` in `dst`",
+            "cannot write changes: a source key consists only of the source's `prefix`, so it would be an empty key in \
+             the destination; set a `prefix` in `dst`",
         ));
     }
     Ok(stored)

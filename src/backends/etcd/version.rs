@@ -16,8 +16,8 @@ pub struct Version {
 /// The oldest supported version: it splits large watch answers into fragments, and lets every user ask about leases.
 pub const OLDEST: Version = Version::new(3, 4, 0);
 
-/// The oldest version that answers `Status` only to the role `root`. The versions 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11
-/// do that: etcd#21663.
+/// The oldest version in which only the role `root` may read a member's status. This affects 3.5.28 to 3.5.31, and
+/// 3.6.0 to 3.6.11: etcd#21663.
 pub const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
 
 impl Version {
@@ -71,14 +71,14 @@ const PROGRESS: &[(u16, u16)] = &[(4, 25), (5, 8)];
 /// The first releases that notify quiet watches. The fix of #15220 broke this feature, and etcd#17566 repaired it.
 const QUIET: &[(u16, u16)] = &[(4, 31), (5, 13)];
 
-/// For each defect, the first releases without it, and what it does. See etcd#15220, #15271, #17529 with #17566,
-/// #18089 and #19179.
+/// The known watch defects. Each entry has the first releases with the fix, and a description of the defect. See
+/// etcd#15220, #15271, #17529 with #17566, #18089 and #19179.
 const DEFECTS: &[(&[(u16, u16)], &str)] = &[
     (PROGRESS, "a watch may report progress before it has delivered the events"),
-    (&[(4, 25), (5, 8)], "a watch may see old events again after its member was away"),
+    (&[(4, 25), (5, 8)], "a watch may see old events again after its member was disconnected"),
     (QUIET, "a slow watch may lose events at a compaction, and a quiet watch gets no progress notifications"),
     (&[(4, 34), (5, 16)], "a watch may miss a delete if the cluster compacts it right away"),
-    (&[(4, 36), (5, 18)], "a watch that begins where the history is compacted may miss a delete"),
+    (&[(4, 36), (5, 18)], "a watch that starts at the compaction revision may miss a delete"),
 ];
 
 #[cfg(test)]

@@ -1,37 +1,36 @@
 //! Sends the commits of one lane. [`crate::backends::conditional`] decides which commit is next.
 //!
-//! The cluster applies a commit only while the lane's record is the one that this writer claimed. A commit that is sent
-//! again is the same transaction, except that new leases replace those that are gone.
+//! The cluster applies a commit only while this writer still owns the lane. A retry sends the same transaction, except
+//! that new leases replace those that have expired.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use tokio::task::JoinSet;
 
 use super::body::Body;
-use super::claim::ranges;
 use super::fault::{Cause, cause};
 use super::layout::Keys;
 use super::lease::wall;
-use super::lease_repair;
 use super::ledger::{self, LaneNames};
 use super::limits::{TxnSize, stored};
+use super::read::ranges;
 use super::sink::Prefix;
 use super::txn::Folded;
+use super::{lease_repair, lock};
 use crate::backends::conditional::{Answer, Lane};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Checkpoint, Claim, Commit, Op, shown};
+use crate::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
 
 /// LIMIT: how often a commit is sent again because a lease was gone. A new lease lives for at least a second, so a few
 /// tries are enough.
 const LEASE_TRIES: u32 = 3;
-/// What the writer attempts, for messages.
 const ATTEMPT: &str = "send a transaction";
 
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct EtcdLane {
     prefix: Arc<Prefix>,
-    stream: String,
+    stream: StreamId,
     names: LaneNames,
     epoch: u64,
     create_revision: i64,
@@ -42,7 +41,7 @@ pub struct EtcdLane {
 impl Lane for EtcdLane {
     type Positions = Checkpoint;
 
-    fn after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
+    fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
         let mut checkpoint = before.clone();
         checkpoint.retain(|partition| !commit.forget.contains(partition));
         checkpoint.merge(&commit.upto);
@@ -55,15 +54,12 @@ impl Lane for EtcdLane {
                 return Ok(answer);
             }
         }
-        Err(Error::transient(format!("{ATTEMPT}: new leases expire immediately")))
+        Err(Error::transient(format!("cannot {ATTEMPT}: its leases keep expiring before it arrives")))
     }
 
-    async fn look(&self) -> Result<Answer> {
-        let gets = self.gets();
-        let answer = self.prefix.cluster.ask("read the record of a lane", |mut live| {
-            let txn = Txn::new().and_then(gets.clone());
-            async move { live.kv.txn(txn).await }
-        });
+    async fn read_state(&self) -> Result<Answer> {
+        let txn = Txn::new().and_then(self.gets());
+        let answer = self.prefix.cluster.ask("read the record of a lane", |live| live.txn(txn.clone()));
         self.read(answer.await?)
     }
 }
@@ -71,15 +67,9 @@ impl Lane for EtcdLane {
 impl EtcdLane {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
     pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::Lane) -> Self {
-        let (prefix, stream) = (Arc::clone(prefix), claim.stream.as_str().to_owned());
-        Self {
-            prefix,
-            stream,
-            names,
-            epoch: found.epoch,
-            create_revision: found.create_revision,
-            repair_task: Mutex::default(),
-        }
+        let (prefix, stream) = (Arc::clone(prefix), claim.stream.clone());
+        let (epoch, create_revision) = (found.epoch, found.create_revision);
+        Self { prefix, stream, names, epoch, create_revision, repair_task: Mutex::default() }
     }
 
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
@@ -101,7 +91,7 @@ impl EtcdLane {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
                 Ok(Answer::Applied) => tracing::warn!(
-                    stream = self.stream,
+                    stream = self.stream.as_str(),
                     "deleted the destination's items first, because the new ones did not fit into the same transaction"
                 ),
                 Ok(other) => return Ok(Some(other)),
@@ -128,7 +118,7 @@ impl EtcdLane {
         let compares =
             [epoch, create_revision, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];
         let txn = Txn::new().when(compares).and_then(ops).or_else(self.gets());
-        let answer = self.prefix.cluster.once(ATTEMPT, |mut live| async move { live.kv.txn(txn).await }).await?;
+        let answer = self.prefix.cluster.once(ATTEMPT, |live| live.txn(txn)).await?;
         if let Some(header) = answer.as_ref().ok().and_then(|answer| answer.header()) {
             self.start_lease_repair(header.raft_term());
         }
@@ -170,7 +160,7 @@ impl EtcdLane {
             return;
         }
         let (prefix, fence) = (Arc::clone(&self.prefix), self.fence());
-        let mut repair_task = self.repair_task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut repair_task = lock(&self.repair_task);
         // Dropping the old set aborts an earlier repair.
         *repair_task = JoinSet::new();
         repair_task.spawn(async move {
@@ -178,7 +168,7 @@ impl EtcdLane {
         });
     }
 
-    /// Decides what to do about a transaction that the cluster refused. `txn_size` is its size.
+    /// Returns the error for a transaction that the cluster refused. If it was too large, also lowers the limits.
     fn refused(&self, commit: &Commit, error: &ClientError, txn_size: TxnSize) -> Error {
         let translated = self.prefix.cluster.fault(ATTEMPT, error);
         match cause(error) {

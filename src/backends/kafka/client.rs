@@ -56,14 +56,14 @@ impl Connection {
                     format!("this build of driftless lacks {name}; run `scripts/needs.sh build`, and build it again")
                 }
                 // The error's own text would show the value.
-                KafkaError::ClientConfig(_, _, name, _) => format!("the client refuses the value for {name}"),
+                KafkaError::ClientConfig(_, _, name, _) => format!("librdkafka refuses the value of {name}"),
                 error => error.to_string(),
             };
-            Error::config(format!("connect to Kafka at {}: {why}", self.brokers))
+            Error::config(format!("cannot connect to Kafka at {}: {why}", self.brokers))
         })
     }
 
-    /// Creates a consumer that sees only committed records, and neither joins `group` nor commits offsets by itself.
+    /// Creates a consumer that sees only committed records. It joins `group` and commits offsets only on request.
     pub(super) fn consumer<C: ConsumerContext>(
         &self,
         group: &str,
@@ -75,20 +75,23 @@ impl Connection {
     }
 }
 
-/// Keeps the last error that a client has reported as an event.
-#[derive(Default)]
-pub(super) struct Context(Mutex<Option<(Code, String)>>);
+/// Receives the callbacks of a client, and keeps the last error that the client has reported as an event.
+pub(super) struct Context<T = ()> {
+    last_error: Mutex<Option<(Code, String)>>,
+    /// Data for the callbacks of a producer or of a consumer group's member.
+    pub(super) data: T,
+}
 
-impl ClientContext for Context {
+impl<T: Send + Sync> ClientContext for Context<T> {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(facility, "librdkafka: {message}");
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
         // These two codes say nothing about the cause.
-        let tells = |code: &Code| !matches!(code, Code::AllBrokersDown | Code::PartitionEOF);
-        if let Some(code) = error.rdkafka_error_code().filter(tells) {
-            let mut last = lock(&self.0);
+        let names_cause = |code: &Code| !matches!(code, Code::AllBrokersDown | Code::PartitionEOF);
+        if let Some(code) = error.rdkafka_error_code().filter(names_cause) {
+            let mut last = lock(&self.last_error);
             // A broker closes the connection after it has refused a login. Keep the refusal.
             if is_refusal(code) || !last.as_ref().is_some_and(|(code, _)| is_refusal(*code)) {
                 *last = Some((code, reason.to_owned()));
@@ -99,21 +102,25 @@ impl ClientContext for Context {
 
 impl ConsumerContext for Context {}
 
-impl Context {
-    /// Forgets the last error, because a call has succeeded since.
-    pub(super) fn forget(&self) {
-        lock(&self.0).take();
+impl<T> Context<T> {
+    pub(super) fn new(data: T) -> Self {
+        Self { last_error: Mutex::default(), data }
     }
 
-    /// Translates the error of a call. Prefers the cause that an event has reported, if the call only timed out.
+    /// Forgets the last error. Call this after a request has succeeded.
+    pub(super) fn forget(&self) {
+        lock(&self.last_error).take();
+    }
+
+    /// Translates the error of a call. If the call only timed out, uses the last error event, which names the cause.
     pub(super) fn fault(&self, attempt: &str, error: &KafkaError) -> Error {
         let is_vague = matches!(
             code(error),
             Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::MessageTimedOut
         );
-        match lock(&self.0).clone().filter(|_| is_vague) {
+        match lock(&self.last_error).clone().filter(|_| is_vague) {
             Some((code, reason)) => of_code(attempt, code, &reason),
-            None if is_vague => Error::transient(format!("{attempt}: Kafka does not answer")),
+            None if is_vague => Error::transient(format!("cannot {attempt}: Kafka does not answer")),
             None => of_code(attempt, code(error), &error.to_string()),
         }
     }
@@ -146,18 +153,17 @@ pub(super) fn is_refusal(code: Code) -> bool {
 pub(super) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
     // Cut off the suffix, which only describes the state of the client's connection.
     let reason = reason.split(" (after ").next().unwrap_or(reason);
+    let what = format!("cannot {attempt}: {reason}");
     match code {
-        Code::SSL => Error::refused(format!("{attempt}: {reason}; check `tls_ca_file` and the broker's address")),
+        Code::SSL => Error::refused(format!("{what}; check `tls_ca_file` and the broker's address")),
         Code::Authentication | Code::SaslAuthenticationFailed | Code::UnsupportedSASLMechanism => {
-            Error::refused(format!("{attempt}: {reason}; check `sasl_mechanism`, `username` and `password`"))
+            Error::refused(format!("{what}; check `sasl_mechanism`, `username` and `password`"))
         }
-        code if is_refusal(code) => {
-            Error::refused(format!("{attempt}: {reason}; grant the permissions that docs/kafka.md lists"))
-        }
+        code if is_refusal(code) => Error::refused(format!("{what}; grant the permissions that docs/kafka.md lists")),
         Code::InvalidReplicationFactor | Code::InvalidPartitions | Code::InvalidConfig | Code::PolicyViolation => {
-            Error::config(format!("{attempt}: {reason}; change `replication_factor`, or create the topic yourself"))
+            Error::config(format!("{what}; change `replication_factor`, or create the topic yourself"))
         }
-        _ => Error::transient(format!("{attempt}: {reason}")),
+        _ => Error::transient(what),
     }
 }
 
@@ -167,7 +173,7 @@ pub(super) fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Sen
     let (done, result) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new().name("kafka".into()).spawn(move || drop(done.send(work())));
     Box::pin(async move {
-        started.map_err(|error| Error::transient("start a thread for Kafka").because(error))?;
-        result.await.map_err(|_| Error::bug("talk to Kafka: a thread has panicked"))?
+        started.map_err(|error| Error::transient("cannot start a thread for Kafka").because(error))?;
+        result.await.map_err(|_| Error::bug("cannot finish a request to Kafka: its thread has panicked"))?
     })
 }

@@ -16,7 +16,7 @@ type Prefix<'a> = (Option<i128>, &'a [u8]);
 /// Returns the prefix of `body`, and its length in bytes.
 pub(super) fn prefix(body: &[u8]) -> Result<(Prefix<'_>, usize)> {
     let read = bincode::borrow_decode_from_slice(body, bincode::config::standard());
-    read.map_err(|_| Error::corrupt("read an item of the topic: it is damaged"))
+    read.map_err(|_| Error::corrupt("cannot read an item of the topic: it is damaged"))
 }
 
 /// Decodes the item in `body`.
@@ -53,7 +53,7 @@ impl Codec for Kafka {
     fn encode(&self, _: Row<'_>, item: &Item, _: Micros, out: &mut Vec<u8>) -> Result<()> {
         let prefix: Prefix<'_> = (item.expires, &item.revision);
         let written = bincode::encode_into_std_write(prefix, out, bincode::config::standard());
-        written.map_err(|_| Error::bug("encode an item for the topic"))?;
+        written.map_err(|_| Error::bug("cannot encode an item for the topic"))?;
         out.extend_from_slice(&item.value);
         Ok(())
     }
@@ -67,14 +67,14 @@ impl Codec for Kafka {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("complete a partial row: a topic holds only whole rows"))
+        Err(Error::bug("cannot complete a partial row: a topic holds only whole rows"))
     }
 
     fn unit(&self) -> i128 {
         1
     }
 
-    fn holds(&self, _: &[u8]) -> bool {
+    fn holds_revision(&self, _: &[u8]) -> bool {
         true
     }
 

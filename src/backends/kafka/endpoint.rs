@@ -14,28 +14,28 @@ use super::source::{KafkaSource, Partition};
 use super::store::{Heartbeats, KafkaStore, Role};
 use super::topic::Topic;
 use super::{BACKEND, admin, convert, lock};
-use crate::backends::endpoint::{self, Endpoint, Extension, Side, Wanted};
+use crate::backends::endpoint::{self, Endpoint, Extension, PipelineOptions, Side};
 use crate::convert::columns::ItemColumns;
 use crate::error::{Error, Result};
 use crate::model::{Assignment, Finding, Layout, Micros, Slice};
 use crate::source::Fut;
 use crate::store::Store;
 
-pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
+pub(super) fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
-    let destination = serde_json::json!([wanted.sink.backend().0, wanted.sink.storage()]).to_string();
+    let destination = serde_json::json!([pipeline.sink.backend().0, pipeline.sink.storage()]).to_string();
     let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
-    topic.open(&format!("{}.{destination:08x}", Slice::pipeline(wanted.name)))?;
-    let (layout, memory, folder) = (options.layout, wanted.memory, wanted.state_dir.clone());
+    topic.open(&format!("{}.{destination:08x}", Slice::pipeline(pipeline.name)))?;
+    let (layout, memory, folder) = (options.layout, pipeline.memory, pipeline.state_dir.clone());
     let mut place = format!("kafka {} {}", options.connection.brokers, options.topic);
     let (mut source, mut sink) = (None, None);
     let (role, index) = match settings.slice.filter(|_| side == Side::Source) {
         Some(slice) => {
             place.push_str(&format!("/{}", slice.index));
             let index = Arc::new(Index::new(&topic, [slice.index].into_iter(), folder));
-            let contents = sink::contents(layout, wanted.sink.backend());
+            let contents = sink::contents(layout, pipeline.sink.backend());
             let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
             let opened =
                 KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: memory / 8 };
@@ -44,15 +44,11 @@ pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) ->
         }
         None => {
             let index = Arc::new(Index::new(&topic, 0..options.partitions, folder));
-            let catalog = Arc::new(catalog(layout, wanted)?);
-            let opened = KafkaSink {
-                topic: Arc::clone(&topic),
-                index: Arc::clone(&index),
-                catalog: Arc::clone(&catalog),
-                memory,
-            };
+            let catalog = Arc::new(catalog(layout, pipeline)?);
+            let role = Role::Capture(Arc::clone(&catalog));
+            let opened = KafkaSink { topic: Arc::clone(&topic), index: Arc::clone(&index), catalog, memory };
             sink = Some(Arc::new(opened) as _);
-            (Role::Capture(catalog), index)
+            (role, index)
         }
     };
     let store: Option<Arc<dyn Store>> =
@@ -61,11 +57,12 @@ pub(super) fn open(settings: &KafkaSettings, wanted: &Wanted<'_>, side: Side) ->
     Ok(Endpoint { backend: BACKEND, layout, source, sink, followed: store.clone(), store, place, extension })
 }
 
-fn catalog(layout: Layout, wanted: &Wanted<'_>) -> Result<Catalog> {
-    let backend = wanted.source.backend();
+fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
+    let backend = pipeline.source.backend();
+    let no_columns = || Error::bug(format!("cannot read {backend} as columns"));
     let columns = match layout {
         Layout::Teleport => Arc::new(ItemColumns(convert::item)),
-        Layout::Raw => wanted.source.columns().ok_or_else(|| Error::bug(format!("read {backend} as columns")))?,
+        Layout::Raw => pipeline.source.columns().ok_or_else(no_columns)?,
     };
     Ok(Catalog { backend, layout, columns, prepared: Mutex::default(), progress: Mutex::default() })
 }
@@ -80,13 +77,7 @@ impl Extension for TopicSide {
     /// Returns the identity that the first capture gave the topic.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let role = self.role.clone();
-        self.topic.run(move |topic| {
-            let state = match role {
-                Role::Applier(partition) => Some(partition.state()?),
-                Role::Capture(_) => topic.read()?.state,
-            };
-            Ok(state.map(|state| format!("kafka/{}", state.identity)))
-        })
+        self.topic.run(move |topic| Ok(role.state(topic)?.map(|state| format!("kafka/{}", state.identity))))
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
@@ -96,9 +87,9 @@ impl Extension for TopicSide {
             let state = partition.state()?;
             let delay = state.delay(jiff::Timestamp::now().as_microsecond());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
-            let mut found: Vec<_> = admin::grown(topic, partitions).into_iter().collect();
-            found
-                .extend(partition.refuse_incomplete(&state).err().map(|error| Finding::warning(error.to_string(), "")));
+            let mut found: Vec<_> = admin::unused_partitions(topic, partitions).into_iter().collect();
+            let incomplete = partition.refuse_incomplete(&state).err();
+            found.extend(incomplete.map(|error| Finding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
                 let what = format!("topic {} is more than ten seconds behind its source", topic.options.topic);
                 found.push(Finding::warning(what, "check that its capture runs, and that both clocks are right"));
@@ -120,7 +111,7 @@ impl endpoint::Topic for TopicSide {
     }
 
     fn delay(&self, now: Micros) -> Duration {
-        self.topic.known().state.map(|state| state.delay(now)).unwrap_or_default()
+        self.topic.cached().state.map(|state| state.delay(now)).unwrap_or_default()
     }
 
     fn heartbeats(&self) -> Arc<dyn Store> {
@@ -128,7 +119,7 @@ impl endpoint::Topic for TopicSide {
     }
 
     fn join(&self) -> Result<watch::Receiver<Assignment>> {
-        let Role::Applier(partition) = &self.role else { return Err(Error::bug("join a consumer group as a capture")) };
+        let Role::Applier(partition) = &self.role else { return Err(Error::bug("cannot join a group as a capture")) };
         let mut joined = lock(&self.topic.group);
         let group = match &mut *joined {
             Some(group) => group,

@@ -1,8 +1,8 @@
 //! Writes a change as a record of Kafka, and reads it back. Pure.
 //!
 //! A record's key and value are for other programs. The JSON formats use Debezium's layout, as Kafka Connect's
-//! `JsonConverter` writes them. The header [`HEADER`] has what driftless needs to restore the exact row. A reader needs
-//! no setting, because the header also says where the body is.
+//! `JsonConverter` writes them. The header [`HEADER`] has what driftless needs to restore the exact row. The header
+//! also says where the body is, so a reader need not know the format.
 
 use std::ffi::CStr;
 use std::io::Write as _;
@@ -34,7 +34,7 @@ const TABLE_FIELD: &str = "__dbz__physicalTableIdentifier";
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Format {
-    /// Debezium's envelope.
+    /// JSON in the layout of Debezium's change events, the *envelope*.
     #[default]
     Json,
     /// Debezium's envelope, with its schema in each record.
@@ -56,12 +56,12 @@ impl Format {
 /// What a record does to its key, and where its body is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub(super) enum Effect<'a> {
-    /// Sets the key. The record's value is the body.
+    /// A put. The row's body is the record's value.
     Value,
-    /// Sets the key to this body.
+    /// A put. The row's body is here, in the header.
     Body(&'a [u8]),
-    /// Sets the key to an item with this prefix. The item's value is the base64 from `start` to `end` in the record's
-    /// value.
+    /// A put of a Teleport item. `prefix` holds the item's expiry and revision. The bytes `start..end` of the record's
+    /// value hold the item's value, as base64.
     Item { prefix: &'a [u8], start: usize, end: usize },
     /// Removes the key.
     Delete,
@@ -90,7 +90,7 @@ impl<'a> Header<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
         let written = bincode::encode_into_std_write((VERSION, self), out, bincode::config::standard());
-        written.map(drop).map_err(|_| Error::bug("encode the header of a record"))
+        written.map(drop).map_err(|_| Error::bug("cannot encode the header of a record"))
     }
 
     /// Decodes the header's value.
@@ -132,19 +132,19 @@ pub(super) struct Encoder {
     format: Format,
     columns: Arc<dyn Columns>,
     is_item: bool,
-    /// The name of each column as JSON with its colon, and its type.
+    /// For each column: its name as a JSON key, such as `"id":`, and its type.
     fields: Vec<(String, Type)>,
     key: Vec<usize>,
     /// The text before the key's first column, and the text after its last.
     around_key: [String; 2],
     /// The text before the envelope, and the text after it.
     around_value: [String; 2],
-    /// The fields of `source` that are the same in all records.
+    /// The fields of the envelope's `source` object that are the same in all records.
     source: String,
 }
 
 impl Encoder {
-    /// Creates the encoder of a table. `is_item` says that its bodies are Teleport's items. `connector` is the backend
+    /// Creates the encoder of a table. Set `is_item` if its bodies are Teleport's items. `connector` is the backend
     /// of the source, and `topic` the name of the topic.
     pub(super) fn new(
         format: Format,
@@ -178,7 +178,7 @@ impl Encoder {
     }
 
     /// Encodes the put or delete `row` into `key` and `value`, which it clears first. Returns the record's effect.
-    /// `now` is the current time. A delete in the binary format has no value.
+    /// `now` is the current time. For a delete in the binary format, the caller sends no value.
     pub(super) fn encode<'r>(
         &self,
         row: Row<'r>,
@@ -196,12 +196,12 @@ impl Encoder {
         let keys = self.columns.key(row.table, row.key)?;
         let mut values =
             if row.op == Op::Put { self.columns.values(row)? } else { vec![Value::Null; self.fields.len()] };
-        self.write_key(&keys, key).map_err(|_| Error::bug("write the key of a record"))?;
+        self.write_key(&keys, key).map_err(|_| Error::bug("cannot write the key of a record"))?;
         for (index, key) in self.key.iter().zip(keys) {
             values[*index] = key;
         }
         let (start, end) =
-            self.write_value(row, &values, now, value).map_err(|_| Error::bug("write the value of a record"))?;
+            self.write_value(row, &values, now, value).map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
             Op::Put if self.is_item => Effect::Item { prefix: &row.body[..convert::prefix(row.body)?.1], start, end },
             Op::Put => Effect::Body(row.body),
@@ -215,7 +215,7 @@ impl Encoder {
         out.write_all(self.around_key[1].as_bytes())
     }
 
-    /// Writes the envelope of `row`. Returns the span from [`Encoder::write_fields`].
+    /// Writes Debezium's envelope for `row`. Returns the span in `out` of the last binary column's base64.
     fn write_value(&self, row: Row<'_>, values: &[Value], now: Micros, out: &mut Vec<u8>) -> std::io::Result<Span> {
         // Only rows that were read from a store have no commit time.
         let (op, begin, end) = match row.op {
@@ -242,12 +242,12 @@ impl Encoder {
         out: &mut Vec<u8>,
     ) -> std::io::Result<Span> {
         let mut span = (0, 0);
-        for (place, (column, value)) in fields.enumerate() {
+        for (index, (column, value)) in fields.enumerate() {
             let (name, kind) = &self.fields[column];
-            out.extend((place > 0).then_some(b','));
+            out.extend((index > 0).then_some(b','));
             out.write_all(name.as_bytes())?;
             match value {
-                // Base64 needs no escapes. Only a key column of this type may hold text that is not base64.
+                // Base64 needs no escapes. Key columns are excluded, because their text may not be base64.
                 Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
                     span = (out.len() + 1, out.len() + 1 + base64.len());
                     append(out, ["\"", base64, "\""]);
@@ -276,8 +276,8 @@ fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value
     let group = |name: String, fields: Vec<Value>| json!({ "type": "struct", "name": name, "fields": fields, "optional": false });
     // A delete has only the key, so all other columns are optional.
     let column = |at: usize| field(&table.columns[at].0, schema(table.columns[at].1), !table.key.contains(&at));
-    let own = identifier.map(|_| field(TABLE_FIELD, schema(Type::Text), false));
-    let key = group(format!("{name}.Key"), table.key.iter().copied().map(column).chain(own).collect());
+    let table_field = identifier.map(|_| field(TABLE_FIELD, schema(Type::Text), false));
+    let key = group(format!("{name}.Key"), table.key.iter().copied().map(column).chain(table_field).collect());
     let row = group(format!("{name}.Value"), (0..table.columns.len()).map(column).collect());
     let texts = ["version", "connector", "name", "db", "schema", "table", "snapshot"];
     let source = texts.map(|name| field(name, schema(Type::Text), false));

@@ -6,10 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance};
-use rdkafka::error::KafkaError;
-use rdkafka::{ClientContext, Offset, TopicPartitionList};
+use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
 
 use super::client::{self, Context};
@@ -20,8 +18,8 @@ use crate::model::Assignment;
 
 /// How often the member passes the applied offsets to the group.
 const COMMIT_EVERY: Duration = Duration::from_secs(5);
-/// LIMIT: how long a stopping process waits for the group to note that it has left.
-const LEAVE: Duration = Duration::from_secs(2);
+/// LIMIT: how long a stopping process waits for the group to confirm that the process has left.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
 /// rebalance with its next heartbeat.
@@ -42,31 +40,21 @@ pub(super) struct Group {
     has_left: watch::Sender<bool>,
 }
 
-struct Events {
-    context: Context,
+/// The data for the callbacks of a rebalance.
+struct Member {
     group: Arc<Group>,
-    /// The beginning of a message about the group.
+    /// The attempt for error messages: `join consumer group …`.
     attempt: String,
 }
 
-impl ClientContext for Events {
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.context.log(level, facility, message);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        self.context.error(error, reason);
-    }
-}
-
-impl ConsumerContext for Events {
+impl ConsumerContext for Context<Member> {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         let Rebalance::Revoke(revoked) = rebalance else { return };
         if consumer.assignment_lost() {
-            let why = format!("{}: its coordinator has not answered", self.attempt);
-            self.group.assign(|_, _| Some(Assignment::Unknown(why.clone())));
+            let why = format!("cannot {}: its coordinator has not answered", self.data.attempt);
+            self.data.group.assign(|_, _| Some(Assignment::Unknown(why.clone())));
         } else {
-            self.group.assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
+            self.data.group.assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
         }
     }
 
@@ -76,7 +64,7 @@ impl ConsumerContext for Events {
         drop(consumer.pause(&ours));
         let numbers: Vec<i32> = ours.elements().iter().map(|one| one.partition()).collect();
         tracing::info!(partitions = ?numbers, "the consumer group has assigned partitions to this process");
-        self.group.assign(|index, _| Some(if has(&ours, index) { Assignment::Ours } else { Assignment::Theirs }));
+        self.data.group.assign(|index, _| Some(if has(&ours, index) { Assignment::Ours } else { Assignment::Theirs }));
     }
 }
 
@@ -92,9 +80,9 @@ impl Group {
         let waits = || watch::Sender::new(Assignment::Unknown(format!("waiting for consumer group {name}")));
         let assignments = (0..options.partitions).map(|_| waits()).collect();
         let group = Arc::new(Self { assignments, applied: Mutex::default(), has_left: watch::Sender::new(false) });
-        let events = Events { context: Context::default(), group: Arc::clone(&group), attempt: attempt.clone() };
-        let consumer = options.connection.consumer(&name, PROPERTIES, events)?;
-        consumer.subscribe(&[&options.topic]).map_err(|error| consumer.context().context.fault(&attempt, &error))?;
+        let context = Context::new(Member { group: Arc::clone(&group), attempt: attempt.clone() });
+        let consumer = options.connection.consumer(&name, PROPERTIES, context)?;
+        consumer.subscribe(&[&options.topic]).map_err(|error| consumer.context().fault(&attempt, &error))?;
         let (member, topic) = (Arc::clone(&group), options.topic.clone());
         drop(client::blocking(move || {
             member.serve(&consumer, &topic);
@@ -105,17 +93,17 @@ impl Group {
         Ok(group)
     }
 
-    fn serve(&self, consumer: &BaseConsumer<Events>, topic: &str) {
-        let (events, mut committed, mut told) = (consumer.context(), Instant::now(), String::new());
+    fn serve(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
+        let (context, mut committed, mut logged) = (consumer.context(), Instant::now(), String::new());
         while self.assignments.iter().all(|one| *one.borrow() != Assignment::Left) {
             if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
                 && client::is_refusal(client::code(&error))
             {
-                let why = events.context.fault(&events.attempt, &error).to_string();
+                let why = context.fault(&context.data.attempt, &error).to_string();
                 self.assign(|_, old| matches!(old, Assignment::Unknown(_)).then(|| Assignment::Unknown(why.clone())));
-                if told != why {
+                if logged != why {
                     tracing::error!("{why}");
-                    told = why;
+                    logged = why;
                 }
             }
             if committed.elapsed() > COMMIT_EVERY {
@@ -126,7 +114,7 @@ impl Group {
     }
 
     /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
-    fn commit(&self, consumer: &BaseConsumer<Events>, topic: &str) {
+    fn commit(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
         let mut list = TopicPartitionList::new();
         for (index, offset) in std::mem::take(&mut *lock(&self.applied)) {
             drop(list.add_partition_offset(topic, index.into(), Offset::Offset(offset)));
@@ -136,7 +124,8 @@ impl Group {
         }
     }
 
-    /// Gives each partition the assignment that `new` returns for its number and its old assignment.
+    /// Updates the assignments. `new` gets each partition's number and current assignment. It returns the new
+    /// assignment, or `None` to keep the current one.
     fn assign(&self, new: impl Fn(usize, &Assignment) -> Option<Assignment>) {
         for (index, assignment) in self.assignments.iter().enumerate() {
             assignment.send_if_modified(|old| {
@@ -159,6 +148,6 @@ impl Group {
     /// Leaves the group.
     pub(super) async fn leave(&self) {
         self.assign(|_, _| Some(Assignment::Left));
-        drop(tokio::time::timeout(LEAVE, self.has_left.subscribe().wait_for(|has_left| *has_left)).await);
+        drop(tokio::time::timeout(LEAVE_TIMEOUT, self.has_left.subscribe().wait_for(|has_left| *has_left)).await);
     }
 }

@@ -20,11 +20,11 @@ use crate::error::{Error, Result};
 use crate::model::Table;
 
 /// LIMIT: how long an unused file is kept.
-const UNUSED: Duration = Duration::from_secs(60);
+const MAX_IDLE: Duration = Duration::from_secs(60);
 /// LIMIT: bytes that the reader may read ahead.
 const PREFETCH: usize = 4 << 20;
 
-/// Nothing in the file has to survive a crash.
+/// Creates the table. The pragmas turn durability off, because the file need not survive a crash.
 const SCHEMA: &str = "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
     pragma cache_size = -4096; pragma temp_store = memory;
     create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
@@ -36,8 +36,8 @@ pub(super) struct Index {
     /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
     folder: PathBuf,
     rows: Mutex<Option<Rows>>,
-    /// The end of each partition after this process's last commit. Readers see a commit only shortly after Kafka has
-    /// acknowledged it.
+    /// The end of each partition after this process's last commit. Reads wait for these records, because a commit
+    /// becomes visible a moment after Kafka has acknowledged it.
     written: Mutex<Vec<LogPosition>>,
 }
 
@@ -45,10 +45,10 @@ pub(super) struct Index {
 pub(super) struct Rows {
     topic: Arc<Topic>,
     file: Connection,
-    /// `None` while the topic does not exist.
+    /// The reader that fills the file; `None` while the topic does not exist.
     reader: Option<Reader>,
-    known: Metadata,
-    /// When the file was last used; `None` if it is kept for good.
+    metadata: Metadata,
+    /// When the file was last used; `None` if it is kept for as long as the index lives.
     used: Option<Instant>,
 }
 
@@ -67,21 +67,21 @@ impl Index {
     }
 
     /// Makes later reads wait for the records up to `ends`, which this process has committed.
-    pub(super) fn expect(&self, ends: &[LogPosition]) {
+    pub(super) fn note_committed(&self, ends: &[LogPosition]) {
         ends.clone_into(&mut lock(&self.written));
     }
 
     /// Reads all records that are committed now, and then calls `read` with the rows.
     pub(super) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
         let mut slot = lock(&self.rows);
-        let known = self.topic.read()?;
-        let lineage = |known: &Metadata| known.state.as_ref().map(|state| state.lineage.clone());
+        let metadata = self.topic.read()?;
+        let lineage = |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
-        let mut rows = match slot.take().filter(|rows| lineage(&rows.known) == lineage(&known)) {
-            Some(rows) => Rows { known, used: rows.used.map(|_| Instant::now()), ..rows },
+        let mut rows = match slot.take().filter(|rows| lineage(&rows.metadata) == lineage(&metadata)) {
+            Some(rows) => Rows { metadata, used: rows.used.map(|_| Instant::now()), ..rows },
             None => {
                 let (topic, file) = (Arc::clone(&self.topic), create(&self.folder)?);
-                Rows { topic, file, reader: None, known, used: Some(Instant::now()) }
+                Rows { topic, file, reader: None, metadata, used: Some(Instant::now()) }
             }
         };
         let written = lock(&self.written).clone();
@@ -89,10 +89,10 @@ impl Index {
         read(slot.insert(rows))
     }
 
-    /// Drops the file if it has not been used for a while.
-    pub(super) fn tidy(&self) {
+    /// Drops the file if it has been unused for [`MAX_IDLE`].
+    pub(super) fn drop_if_idle(&self) {
         if let Ok(mut slot) = self.rows.try_lock() {
-            slot.take_if(|rows| rows.used.is_some_and(|used| used.elapsed() > UNUSED));
+            slot.take_if(|rows| rows.used.is_some_and(|used| used.elapsed() > MAX_IDLE));
         }
     }
 }
@@ -100,7 +100,8 @@ impl Index {
 fn create(folder: &Path) -> Result<Connection> {
     let folder = if folder.is_dir() { folder.to_owned() } else { std::env::temp_dir() };
     let path = folder.join(format!("driftless-rows-{}", uuid::Uuid::new_v4().simple()));
-    let failed = |error| Error::transient(format!("create a temporary file in {}", folder.display())).because(error);
+    let failed =
+        |error| Error::transient(format!("cannot create a temporary file in {}", folder.display())).because(error);
     std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
     let file = Connection::open(&path).and_then(|file| file.execute_batch(SCHEMA).map(|()| file));
     std::fs::remove_file(&path).map_err(failed)?;
@@ -108,12 +109,12 @@ fn create(folder: &Path) -> Result<Connection> {
 }
 
 fn fault(error: rusqlite::Error) -> Error {
-    Error::transient("index the topic: cannot use a temporary file under `state_dir`").because(error)
+    Error::transient("cannot index the topic in a temporary file under `state_dir`").because(error)
 }
 
 impl Rows {
     fn catch_up(&mut self, partitions: &[i32], written: &[LogPosition]) -> Result<()> {
-        let Self { topic, file, reader, known, .. } = self;
+        let Self { topic, file, reader, metadata, .. } = self;
         let (cluster, name) = (&topic.cluster, &topic.options.topic);
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
             let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
@@ -123,19 +124,19 @@ impl Rows {
         let mut targets = Vec::new();
         for &partition in partitions {
             // A transaction's state and its changes become visible at slightly different times, in either order.
-            let recorded = known.state.as_ref().and_then(|state| state.ends.get(partition as usize));
+            let recorded = metadata.state.as_ref().and_then(|state| state.ends.get(partition as usize));
             let ends = recorded.into_iter().chain(written.get(partition as usize)).map(|end| end.offset);
             targets.push((partition, ends.fold(cluster.offsets(name, partition)?.1, i64::max)));
         }
-        let (mut scratch, change) = (Vec::new(), file.transaction().map_err(fault)?);
-        let mut put = change.prepare("insert or replace into rows values (?1, ?2, ?3, ?4)").map_err(fault)?;
-        let mut delete = change.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
+        let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(fault)?);
+        let mut put = transaction.prepare("insert or replace into rows values (?1, ?2, ?3, ?4)").map_err(fault)?;
+        let mut delete = transaction.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
         reader.read_to(&targets, |record| {
             let Some(header) = reader::header(record)? else {
                 let taken = || Error::config("another program has written it; capture into an unused topic");
-                return if known.state.is_some() { Ok(()) } else { Err(taken()) };
+                return if metadata.state.is_some() { Ok(()) } else { Err(taken()) };
             };
-            let table = topic.table(known, header.table)?;
+            let table = topic.table(metadata, header.table)?;
             let done = match header.body(record.payload().unwrap_or_default(), &mut scratch)? {
                 Some(body) => put.execute(params![table.name, header.key, header.table.cast_signed(), body]),
                 None => delete.execute(params![table.name, header.key]),
@@ -143,7 +144,7 @@ impl Rows {
             done.map(drop).map_err(fault)
         })?;
         drop((put, delete));
-        change.commit().map_err(fault)
+        transaction.commit().map_err(fault)
     }
 
     /// Keeps the file for as long as the index lives, because it will be needed again.
@@ -157,7 +158,7 @@ impl Rows {
             self.file.prepare_cached("select id, body from rows where name = ?1 and key = ?2").map_err(fault)?;
         let found = query.query_row(params![name, key], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
         let Some((id, body)) = found.optional().map_err(fault)? else { return Ok(None) };
-        Ok(Some((id, self.topic.table(&mut self.known, id)?, body)))
+        Ok(Some((id, self.topic.table(&mut self.metadata, id)?, body)))
     }
 
     /// Calls `each` for the rows of the table `name`, in the order of their keys, until it returns false. Begins after
@@ -177,7 +178,7 @@ impl Rows {
         };
         for row in query.query_map(params![name, from], read).map_err(fault)? {
             let (key, id, body) = row.map_err(fault)?;
-            if !each(&key, (id, self.topic.table(&mut self.known, id)?, body))? {
+            if !each(&key, (id, self.topic.table(&mut self.metadata, id)?, body))? {
                 return Ok(false);
             }
         }

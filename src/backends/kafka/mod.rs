@@ -1,4 +1,5 @@
-//! Kafka: one pipeline captures a source into a topic, and any number of processes apply the topic.
+//! Kafka as a destination and as a source. One pipeline, the *capture*, writes a source's changes into a topic. Any
+//! number of processes, the *appliers*, copy the topic to their destinations.
 //!
 //! The topic is compacted, so it holds the newest record of every key. A second topic, `<topic>.driftless`, holds the
 //! capture's *state*: its claim, its checkpoint, and the end of each partition. One transaction writes both.
@@ -7,13 +8,13 @@
 //! |---|---|
 //! | `settings`, `endpoint` | reads the configuration; opens a side |
 //! | `client` | creates the clients of librdkafka, and translates their errors |
-//! | `admin` | creates topics, and finds what is wrong with them |
+//! | `admin` | creates topics, and checks their settings |
 //! | `state` | the capture's state, and positions; pure |
 //! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
 //! | `reader`, `topic` | reads partitions up to an offset; reads the newest state |
 //! | `index`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
 //! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
-//! | `source`, `group` | an applier: follows one partition; learns which partitions are its own |
+//! | `source`, `group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
 //! Decision 0025 says why it is built this way.
 
@@ -46,7 +47,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     aliases: &[],
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::Kafka)),
-    // A topic holds raw bodies as their own backend wrote them, so that backend converts them.
+    // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
     raw: None,
     events: None,
 };

@@ -1,9 +1,9 @@
-//! Reads the committed records of some partitions, and knows when it has passed an offset.
+//! Reads the committed records of some partitions, and detects when it has read everything before a *target* offset.
 //!
-//! The offset of the last record is not enough for that. Later offsets may belong to the markers of transactions, or to
-//! records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
-//! partition". That event proves only that the reader has passed the end which the partition had when the consumer
-//! opened. If that is not enough, the reader opens a new consumer.
+//! The offset of the last record cannot always show that. The remaining offsets may belong to transaction markers, or
+//! to records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
+//! partition". That event has no offset. It proves only that the reader has passed the end that the partition had when
+//! the consumer opened. If the target is beyond that end, the reader opens a new consumer.
 
 use std::collections::BTreeMap;
 use std::ptr;
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 
 /// How long one step of [`Reader::read_to`] waits for a record.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
-/// How long the reader stays at the end of a partition, short of its target, before it opens a new consumer.
+/// If the reader reaches the end of a partition but not its target, it opens a new consumer after this time.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 /// LIMIT: how long the reader waits for a record that must exist.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ pub(super) enum Step {
 }
 
 struct Cursor {
-    /// The reader has passed all earlier offsets.
+    /// The next offset to read.
     next: i64,
     /// The end of the partition when the consumer opened.
     end_at_open: i64,
@@ -58,7 +58,7 @@ pub(super) struct Reader {
     prefetch: usize,
     consumer: BaseConsumer<Context>,
     cursors: BTreeMap<i32, Cursor>,
-    /// When the reader began to wait for a record that it needs to reach its targets.
+    /// When the reader began to wait for the next record. It waits only while it is behind one of its targets.
     waiting_since: Option<Instant>,
 }
 
@@ -71,8 +71,8 @@ impl Reader {
             let (first, end_at_open) = cluster.offsets(topic, partition)?;
             let next = next.max(first);
             cursors.insert(partition, Cursor { next, end_at_open, is_at_end: false });
-            list.add_partition_offset(topic, partition, Offset::Offset(next))
-                .map_err(|_| Error::bug("set an offset"))?;
+            let added = list.add_partition_offset(topic, partition, Offset::Offset(next));
+            added.map_err(|_| Error::bug("cannot set the offset at which a consumer starts"))?;
         }
         let (queued, fetched) = ((prefetch >> 10).max(1024).to_string(), (prefetch / 2).max(1 << 20).to_string());
         let properties = [
@@ -84,16 +84,10 @@ impl Reader {
             ("fetch.max.bytes", &fetched),
             ("fetch.queue.backoff.ms", "2"),
         ];
-        let consumer = cluster.connection.consumer(&cluster.group(), &properties, Context::default())?;
+        let consumer = cluster.connection.consumer(&cluster.group(), &properties, Context::new(()))?;
         consumer.assign(&list).map_err(|error| consumer.context().fault(&cluster.attempt("read", topic), &error))?;
-        Ok(Self {
-            cluster: Arc::clone(cluster),
-            topic: topic.to_owned(),
-            prefetch,
-            consumer,
-            cursors,
-            waiting_since: None,
-        })
+        let (cluster, topic) = (Arc::clone(cluster), topic.to_owned());
+        Ok(Self { cluster, topic, prefetch, consumer, cursors, waiting_since: None })
     }
 
     /// Returns whether the reader has passed all offsets before the `targets`.
@@ -113,7 +107,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Passes the next record to `each`, if one arrives within `wait`. The offsets before `targets` must be committed.
+    /// Passes the next record to `each`, if one arrives within `wait`. `targets` are the offsets that the reader must
+    /// reach. All transactions before them must have ended.
     ///
     /// # Errors
     /// Any error of `each`, with the record's offset. Transient, if the reader cannot get to a target.
@@ -126,8 +121,8 @@ impl Reader {
         match self.consumer.poll(wait) {
             Some(Ok(record)) => {
                 let (partition, offset) = (record.partition(), record.offset());
-                let named = || format!("read offset {offset} in partition {partition} of topic {}", self.topic);
-                each(&record).map_err(|error| error.during(named()))?;
+                let attempt = || format!("read offset {offset} in partition {partition} of topic {}", self.topic);
+                each(&record).map_err(|error| error.during(attempt()))?;
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
                     (cursor.next, cursor.is_at_end) = (offset + 1, false);
                 }
@@ -154,8 +149,8 @@ impl Reader {
     fn without_record(&mut self, targets: &[Target]) -> Result<Step> {
         if !self.has_passed(targets) {
             for position in self.consumer.position().unwrap_or_default().elements() {
-                if let (Some(cursor), Offset::Offset(next)) =
-                    (self.cursors.get_mut(&position.partition()), position.offset())
+                if let Some(cursor) = self.cursors.get_mut(&position.partition())
+                    && let Offset::Offset(next) = position.offset()
                 {
                     cursor.next = cursor.next.max(next);
                 }
@@ -169,7 +164,7 @@ impl Reader {
         if since.elapsed() > RECORD_TIMEOUT {
             self.waiting_since = None;
             let attempt = self.cluster.attempt("read", &self.topic);
-            return Err(Error::transient(format!("{attempt}: timed out waiting for committed records")));
+            return Err(Error::transient(format!("cannot {attempt}: timed out waiting for committed records")));
         }
         let is_stuck = |(partition, offset): &Target| {
             self.cursors.get(partition).is_some_and(|at| at.is_at_end && at.next < *offset)

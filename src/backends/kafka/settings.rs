@@ -10,14 +10,14 @@ use super::client::Connection;
 use super::format::Format;
 use super::topic::{Options, Topic};
 use super::{BACKEND, endpoint};
-use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted};
+use crate::backends::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits};
 use crate::error::Result;
 use crate::model::{Backend, Layout, Slice, is_loopback};
 use crate::yaml::{Secret, Section};
 
-/// LIMIT: partitions of a topic. An applier runs a stream for each, with its own connections and share of `memory`.
+/// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
 const MAX_PARTITIONS: i64 = 64;
-/// LIMIT: characters in the name of a topic. Kafka allows 249, and `.driftless` takes ten.
+/// LIMIT: characters in the name of a topic. Kafka allows 249, and the state topic's suffix `.driftless` has ten.
 const MAX_TOPIC: usize = 239;
 
 /// The settings of one side. The settings of all slices share one [`Topic`] and its connections.
@@ -34,14 +34,14 @@ pub(super) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
         let what = format!("must have 1 to {MAX_TOPIC} letters, digits, `_`, `-` or `.`, and not end in `.driftless`");
         return Err(keys.wrong("topic", what));
     }
-    let (own, other): (&[_], _) = match side {
+    let (misplaced, right_side): (&[_], _) = match side {
         Side::Source => {
             (&["format", "compression", "replication_factor"], "`dst` of the pipeline that fills the topic")
         }
         Side::Sink => (&["group"], "`src` of a pipeline that applies the topic"),
     };
-    if let Some(key) = own.iter().find(|key| keys.has(key)) {
-        return Err(keys.wrong(key, format!("belongs in {other}")));
+    if let Some(key) = misplaced.iter().find(|key| keys.has(key)) {
+        return Err(keys.wrong(key, format!("belongs in {right_side}")));
     }
     let compressions = ["lz4", "zstd", "gzip", "snappy", "none"].map(|name| (name, name));
     let options = Options {
@@ -85,13 +85,13 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
     for (key, property) in files {
         properties.extend(keys.text(key)?.map(|path| (property, Secret::new(path, None))));
     }
-    if keys.says("tls_cert_file") != keys.says("tls_key_file") {
-        let key = if keys.says("tls_cert_file") { "tls_cert_file" } else { "tls_key_file" };
+    if keys.has_value("tls_cert_file") != keys.has_value("tls_key_file") {
+        let key = if keys.has_value("tls_cert_file") { "tls_cert_file" } else { "tls_key_file" };
         return Err(keys.wrong(key, "works only as a pair: set both `tls_cert_file` and `tls_key_file`"));
     }
     let insecure = keys.boolean("insecure")?.unwrap_or(false);
     if insecure && !properties.is_empty() {
-        return Err(keys.wrong("insecure", "turns TLS off, so the `tls_` keys have no effect; remove one or the other"));
+        return Err(keys.wrong("insecure", "turns TLS off, so the `tls_` keys have no effect; remove it or those keys"));
     }
     let has_tls = !properties.is_empty() || !(insecure || brokers.iter().all(|broker| is_loopback(broker)));
     let login = login(keys)?;
@@ -106,7 +106,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
     Ok(Connection { brokers: brokers.join(","), properties })
 }
 
-/// Returns librdkafka's properties for a login with SASL; none if the configuration names no user.
+/// Returns librdkafka's properties for a login with SASL. The list is empty if `sasl_mechanism` is not set.
 fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
     let names = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"].map(|name| (name, name));
     let Some(mechanism) = keys.choice("sasl_mechanism", &names)? else {
@@ -160,12 +160,13 @@ impl Settings for KafkaSettings {
         self.slice
     }
 
-    /// Pipelines never share the reader of a topic: each has its own consumer group.
+    /// Returns true only if `other` is this very instance. Pipelines never share a topic's reader: each has its own
+    /// consumer group.
     fn equals(&self, other: &dyn Settings) -> bool {
         std::ptr::addr_eq(self, other)
     }
 
-    fn same_place(&self, _: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
         None
     }
 
@@ -174,8 +175,8 @@ impl Settings for KafkaSettings {
         SourceTraits { one_lane, ..SourceTraits::default() }
     }
 
-    /// Returns the format, which must not change: compaction would keep the records with the old keys forever.
-    fn written_place(&self, _: &dyn Settings) -> String {
+    /// Returns the record format. It must not change, because compaction would keep the old format's records forever.
+    fn written_part(&self, _: &dyn Settings) -> String {
         format!(", as {}", self.topic.options.format.name())
     }
 
@@ -183,7 +184,7 @@ impl Settings for KafkaSettings {
         Vec::new()
     }
 
-    fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, wanted, side)
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, pipeline, side)
     }
 }

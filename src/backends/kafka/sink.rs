@@ -14,7 +14,7 @@ use super::index::Index;
 use super::lock;
 use super::state::{self, LogPosition, State, Stream, TableId};
 use super::topic::Topic;
-use super::writer::{KafkaWriter, Lane, Transactions};
+use super::writer::{KafkaWriter, Transactions};
 use crate::convert::columns::Columns;
 use crate::error::{Error, Result};
 use crate::ledger::{self, Takeover};
@@ -24,9 +24,10 @@ use crate::model::{
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
-/// LIMIT: changes and bytes in one transaction. Each transaction costs three round trips in which nothing is sent.
-const CHANGES: usize = 65_536;
-const BYTES: usize = 32 << 20;
+/// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
+/// round trips.
+const MAX_CHANGES: usize = 65_536;
+const MAX_BYTES: usize = 32 << 20;
 
 /// What the capture knows about its source. The sink, its store and its writer share it.
 pub(super) struct Catalog {
@@ -34,7 +35,7 @@ pub(super) struct Catalog {
     pub(super) backend: Backend,
     pub(super) layout: Layout,
     pub(super) columns: Arc<dyn Columns>,
-    /// The source's tables, until a commit has recorded them.
+    /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
     pub(super) prepared: Mutex<Option<Vec<Arc<Table>>>>,
     /// The capture's lag, and the time up to which the topic is complete.
     pub(super) progress: Mutex<Option<(Duration, Micros)>>,
@@ -50,7 +51,7 @@ impl Catalog {
     }
 }
 
-/// Returns the value of [`State::contents`] for a topic in `layout`, whose other side is `backend`.
+/// Returns the value of [`State::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
 pub(super) fn contents(layout: Layout, backend: Backend) -> String {
     if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
 }
@@ -77,8 +78,8 @@ impl KafkaSink {
 
     /// Fails unless `claim` may take the topic. Returns the topic's settings, if it exists. Does not fence the owner.
     fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<TopicConfig>> {
-        let state = self.topic.read()?.state;
-        if let Some(state) = &state {
+        let metadata = self.topic.read()?;
+        if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
             let other = state.stream.as_ref().filter(|other| other.name != claim.stream.as_str() && !claim.foreign);
             let refused = match other {
@@ -86,18 +87,16 @@ impl KafkaSink {
                 None => (state.contents != ours).then(|| format!("holds `{}`, not `{ours}`; choose", state.contents)),
             };
             if let Some(refused) = refused {
-                return Err(Error::config(format!(
-                    "{claim}: topic {} {refused} another topic",
-                    self.topic.options.topic
-                )));
+                let topic = &self.topic.options.topic;
+                return Err(Error::config(format!("cannot {claim}: topic {topic} {refused} another topic")));
             }
         }
-        let record = state.as_ref().map(|state| state.record(&claim.stream)).transpose()?.flatten();
+        let record = metadata.record(&claim.stream)?;
         // An earlier claim of this process may have lost its response, and become visible only now.
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
-        let claim = Claim { seen: own.map(|lane| lane.epoch).or(claim.seen), ..claim.clone() };
+        let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
         Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
-        admin.check(state.as_deref())
+        admin.check(metadata.state.as_deref())
     }
 
     fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
@@ -124,10 +123,9 @@ impl KafkaSink {
         });
         state.advance(lane.number, &lane.checkpoint);
         transactions.write_state(&state)?;
-        self.index.expect(&state.ends);
+        self.index.note_committed(&state.ends);
         self.wait_until_visible(&claim.stream, lane.epoch)?;
-        let writer = Lane::new(self.clone(), transactions, state, lane.clone());
-        Ok((lane, Box::new(KafkaWriter::new(writer))))
+        Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane))))
     }
 
     /// Waits until readers see the claim with this epoch. Otherwise the next session could mistake it for the claim of
@@ -135,16 +133,17 @@ impl KafkaSink {
     fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < REQUEST_TIMEOUT {
-            let record = self.topic.read()?.state.map(|state| state.record(stream)).transpose()?.flatten();
+            let record = self.topic.read()?.record(stream)?;
             if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        Err(Error::transient(format!("{}: readers do not see the new claim yet", self.topic.attempt("claim"))))
+        Err(Error::transient("Kafka does not show the new claim yet").during(self.topic.attempt("claim")))
     }
 
-    /// Begins a new lineage if `state` is new, or if the topic has lost records. Returns whether it began one.
+    /// If `state` is new or the topic has lost records, chooses a new [`State::lineage`], which makes all appliers
+    /// resync. Returns whether it chose one.
     fn renew_lineage(&self, state: &mut State) -> Result<bool> {
         let options = &self.topic.options;
         let offsets =
@@ -155,18 +154,13 @@ impl KafkaSink {
             (state.format, state.identity) = (StreamRecord::FORMAT, new_name());
             state.contents = contents(self.catalog.layout, self.catalog.backend);
         } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
-            tracing::warn!(
-                topic = options.topic,
-                "the topic has lost records; driftless writes the missing rows again"
-            );
+            let topic = options.topic.as_str();
+            tracing::warn!(topic, "the topic has lost records; driftless writes the missing rows again");
         } else {
             return Ok(false);
         }
         let sequence = |index: usize| state.ends.get(index).map_or(0, |end| end.sequence);
-        let ends = offsets
-            .iter()
-            .enumerate()
-            .map(|(index, (_, next))| LogPosition { sequence: sequence(index), offset: *next });
+        let ends = offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { sequence: sequence(at), offset });
         state.ends = ends.collect();
         (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
         Ok(true)
@@ -175,12 +169,10 @@ impl KafkaSink {
     /// Removes the stream's record. The rest of the state stays, so appliers can still read the topic, and
     /// their lag grows.
     fn release(&self, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
-        let unclaimed = || match self.topic.read()?.state {
-            Some(state) => state
-                .record(stream)?
-                .map(|now| ledger::refuse_if_claimed(stream, seen, &now).map(|()| state))
-                .transpose(),
-            None => Ok(None),
+        let unclaimed = || {
+            let metadata = self.topic.read()?;
+            let Some(now) = metadata.record(stream)? else { return Ok(None) };
+            ledger::refuse_if_claimed(stream, seen, &now).map(|()| metadata.state)
         };
         if unclaimed()?.is_none() {
             return Ok(());
@@ -192,18 +184,16 @@ impl KafkaSink {
 }
 
 impl Sink for KafkaSink {
-    // No heartbeats: a commit takes seconds, unless the brokers are down. Then a standby cannot take over either.
-    crate::without!(attach_source, beat, settle);
+    // This sink needs no heartbeats. A commit is slow only if the brokers are down, and then no standby can take over.
+    crate::without!(attach_source, heartbeat, settle);
 
     fn limits(&self) -> Limits {
-        Limits { changes: CHANGES, bytes: (self.memory / 8).clamp(64 << 10, BYTES), stage: false, in_flight: 1 }
+        let bytes = (self.memory / 8).clamp(64 << 10, MAX_BYTES);
+        Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }
     }
 
     fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
-        Box::pin(async {
-            let state = self.topic.run(|topic| topic.read()).await?.state;
-            state.map_or(Ok(None), |state| state.record(stream))
-        })
+        Box::pin(async { self.topic.run(|topic| topic.read()).await?.record(stream) })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
@@ -213,7 +203,7 @@ impl Sink for KafkaSink {
 
     /// Only remembers the tables. The next commit writes them to the topic's state.
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
-        // The list is also empty while the source does not answer.
+        // Ignore an empty list: it may only mean that the source does not answer.
         if self.catalog.layout == Layout::Raw && !tables.is_empty() {
             lock(&self.catalog.prepared).replace(tables.to_vec());
         }
@@ -225,21 +215,21 @@ impl Sink for KafkaSink {
         self.run(move |sink, runtime| {
             let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
             if let Some(found) = sink.admit(&admin, &claim)? {
-                return Ok(admin::grown(topic, found.partitions).into_iter().collect());
+                return Ok(admin::unused_partitions(topic, found.partitions).into_iter().collect());
             }
             let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());
             Ok(vec![Finding::note(format!("`run` creates topic {name} with {count} partitions, and topic {state}"))])
         })
     }
 
-    /// Names the tables that were altered, because the topic has their rows with the old columns.
+    /// Returns the tables that were altered. They need a resync, because their rows in the topic have the old columns.
     fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
         Box::pin(async move {
             let Some(state) = self.topic.run(|topic| topic.read()).await?.state else { return Ok(Vec::new()) };
             let mut lost = Vec::new();
             for table in tables {
                 let id = self.catalog.id(table)?;
-                lost.extend(state.tables.get(&table.name).filter(|known| **known != id).map(|_| table.name.clone()));
+                lost.extend(state.tables.get(&table.name).filter(|old| **old != id).map(|_| table.name.clone()));
             }
             Ok(lost)
         })

@@ -24,9 +24,9 @@ use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
 /// How long the tail waits for a record before it checks whether the engine has dropped it.
-const IDLE: Duration = Duration::from_millis(100);
-/// LIMIT: changes in a batch. Each has a mark, which the batch's size in bytes does not count.
-const CHANGES: usize = 4_096;
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// LIMIT: changes in a batch. The batch stores a position for each change, which its size in bytes does not include.
+const MAX_CHANGES: usize = 4_096;
 
 /// One partition of a topic. All methods block.
 pub(super) struct Partition {
@@ -42,20 +42,18 @@ impl Partition {
     /// # Errors
     /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
     pub(super) fn state(&self) -> Result<Arc<State>> {
-        let attempt = || self.topic.attempt("apply");
         let Some(state) = self.topic.read()?.state else {
             let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
-            return Err(Error::transient(format!("{}: {what}", attempt())));
+            return Err(Error::transient(what).during(self.topic.attempt("apply")));
         };
         admin::refuse_other_partitions(&self.topic, &state)?;
         if state.contents != self.contents {
-            return Err(Error::config(format!(
-                "{}: it holds `{}`, but this pipeline needs `{}`; use the `layout` of the capture, and for raw data a \
-                 destination of the source's type",
-                attempt(),
-                state.contents,
-                self.contents
-            )));
+            let what = format!(
+                "it holds `{}`, but this pipeline needs `{}`; set the same `layout` as in the capture; with `raw`, \
+                 `dst` must also have the type of the capture's source",
+                state.contents, self.contents
+            );
+            return Err(Error::config(what).during(self.topic.attempt("apply")));
         }
         Ok(state)
     }
@@ -76,7 +74,7 @@ impl Partition {
             true => "it has lost records; driftless waits until the capture has written them again",
             false => "its capture has not finished copying the source; driftless waits for that",
         };
-        Err(Error::transient(format!("{}: {why}", topic.attempt("apply"))))
+        Err(Error::transient(why).during(topic.attempt("apply")))
     }
 
     fn end(&self, state: &State) -> Checkpoint {
@@ -84,7 +82,7 @@ impl Partition {
     }
 }
 
-/// Controls one partition as a source.
+/// Implements [`Source`] for one partition of a topic.
 pub(super) struct KafkaSource {
     pub(super) partition: Arc<Partition>,
     pub(super) index: Arc<Index>,
@@ -93,12 +91,12 @@ pub(super) struct KafkaSource {
 }
 
 impl Source for KafkaSource {
-    crate::without!(repin, kept, keep, strained);
+    crate::without!(repin, kept, keep, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
         client::blocking(move || {
-            index.tidy();
+            index.drop_if_idle();
             Ok(partition.end(&*partition.state()?))
         })
     }
@@ -119,11 +117,11 @@ impl Source for KafkaSource {
         })
     }
 
-    fn concern(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         let topic = &self.partition.topic;
         let what =
             || format!("the capture of topic {} is resyncing, so the topic may lack changes", topic.options.topic);
-        topic.known().state.filter(|state| !state.is_whole).map(|_| what())
+        topic.cached().state.filter(|state| !state.is_whole).map(|_| what())
     }
 }
 
@@ -131,7 +129,7 @@ impl Source for KafkaSource {
 struct Follower {
     partition: Arc<Partition>,
     id: PartitionId,
-    known: Metadata,
+    metadata: Metadata,
     /// The names of the tables that the destination is prepared for.
     prepared: HashSet<String>,
     /// The point after the last record that was read.
@@ -140,7 +138,7 @@ struct Follower {
     sent: Position,
     /// How many of the next changes the destination already has.
     skip: u64,
-    /// The table of the last change in the open batch, and its number there.
+    /// The table of the last change in the batch that is being filled: its id, and its number in that batch.
     table: Option<(TableId, u16)>,
     scratch: Vec<u8>,
     /// Whether the follower has reported a record of another program.
@@ -153,19 +151,12 @@ impl Follower {
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
         let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
-        let mut known = topic.known();
-        let prepared = store::tables(topic, &mut known)?.iter().map(|table| table.name.clone()).collect();
-        let reader = Reader::open(
-            &topic.cluster,
-            &topic.options.topic,
-            &[(partition.index.into(), log_position.offset)],
-            prefetch,
-        )?;
-        let (skip, scratch) = (sent.ordinal(), Vec::new());
-        Ok((
-            Self { partition, id, known, prepared, log_position, sent, skip, table: None, scratch, has_warned: false },
-            reader,
-        ))
+        let mut metadata = topic.cached();
+        let prepared = store::tables(topic, &mut metadata)?.iter().map(|table| table.name.clone()).collect();
+        let start = [(i32::from(partition.index), log_position.offset)];
+        let reader = Reader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
+        let (skip, table, scratch, has_warned) = (sent.ordinal(), None, Vec::new(), false);
+        Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, has_warned }, reader))
     }
 
     /// Sends batches to `out` until its receiver is gone.
@@ -184,7 +175,7 @@ impl Follower {
                 self.wait(reader, &mut batch)?;
             }
             let mut step = Ok(Step::Record);
-            while matches!(step, Ok(Step::Record)) && batch.bytes() < pool.batch_bytes() && batch.len() < CHANGES {
+            while matches!(step, Ok(Step::Record)) && batch.bytes() < pool.batch_bytes() && batch.len() < MAX_CHANGES {
                 step = reader.step(Duration::ZERO, &[], |record| self.add(record, &mut batch));
             }
             self.sent = batch.upto().clone();
@@ -195,17 +186,17 @@ impl Follower {
         }
     }
 
-    /// Waits a moment for a record, and adds it to `batch`. Fails if records that the capture's state counts are gone.
+    /// Waits a moment for a record, and adds it to `batch`. Fails if Kafka has removed the next record.
     fn wait(&mut self, reader: &mut Reader, batch: &mut Batch) -> Result<()> {
         let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
         // The engine asks for the head every second, which keeps this state fresh.
-        let state = topic.known().state;
+        let state = topic.cached().state;
         if state.as_ref().is_some_and(|state| state.partition(index) != self.id) {
             return Err(replaced(&topic));
         }
         let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
         let target = end.filter(|end| end.sequence > self.log_position.sequence).map(|end| (index.into(), end.offset));
-        match reader.step(IDLE, target.as_slice(), |record| self.add(record, batch))? {
+        match reader.step(POLL_TIMEOUT, target.as_slice(), |record| self.add(record, batch))? {
             Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
             _ => Ok(()),
         }
@@ -246,7 +237,7 @@ impl Follower {
         if let Some((_, number)) = self.table.filter(|(last, _)| *last == id) {
             return Ok(number);
         }
-        let table = self.partition.topic.table(&mut self.known, id)?;
+        let table = self.partition.topic.table(&mut self.metadata, id)?;
         if !self.prepared.contains(&table.name) {
             return Err(Error::position_lost(format!("the capture has added or dropped table {}", table.name)));
         }
@@ -260,7 +251,7 @@ impl Follower {
 }
 
 fn replaced(topic: &Topic) -> Error {
-    Error::position_lost(format!("{}: it has lost records, or was created again", topic.attempt("apply")))
+    Error::position_lost("it has lost records, or was created again").during(topic.attempt("apply"))
 }
 
 /// Receives the batches of a [`Follower`].
@@ -278,13 +269,14 @@ impl Tail for KafkaTail {
                 return Ok(batch);
             }
             let ended = (&mut self.thread).await;
-            let again = || Error::bug("follow a topic: the thread that reads it has ended");
+            let again = || Error::bug("cannot follow a topic: the thread that reads it has ended");
             self.thread = Box::pin(async move { Err(again()) });
             Err(ended.err().unwrap_or_else(again))
         })
     }
 
-    /// Passes the offset to the consumer group, for tools that show a group's lag. driftless never reads it back.
+    /// Reports the applied offset to the consumer group, so that monitoring tools can show the group's lag. driftless
+    /// never reads that offset back.
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         let log_position = upto.iter().find_map(|(_, position)| LogPosition::of(position));
         if let (Some(group), Some(log_position)) = (&*lock(&self.partition.topic.group), log_position) {

@@ -22,9 +22,9 @@ pub(super) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(super) const TABLE: &str = "table/";
 
-/// LIMIT: microseconds. A running capture renews [`State::complete`] every three seconds. If that time is older than
-/// this limit, its age counts as lag. A smaller limit would turn a small difference between two clocks into lag.
-const SILENT: Micros = 10_000_000;
+/// LIMIT: if [`State::complete`] is older than this many microseconds, its age counts as lag. A running capture renews
+/// `complete` every three seconds. A smaller limit would turn a small difference between two clocks into lag.
+const MAX_SILENCE: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
 pub(super) type TableId = u64;
@@ -34,7 +34,7 @@ pub(super) type TableId = u64;
 pub(super) struct LogPosition {
     /// Number of the last record before this point; 0 if there is none.
     pub(super) sequence: u64,
-    /// The offset after that record.
+    /// The offset that follows the last record before this point.
     pub(super) offset: i64,
 }
 
@@ -44,7 +44,7 @@ impl LogPosition {
         Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
     }
 
-    /// Decodes the boundary of `position`; `None` if it is not a position of a topic.
+    /// Decodes what [`Self::position`] has encoded; `None` if `position` is not a position in a topic.
     pub(super) fn of(position: &Position) -> Option<Self> {
         let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
         Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
@@ -59,20 +59,20 @@ pub(super) struct State {
     pub(super) format: u32,
     /// The identity of the topic, which the first claim chooses.
     pub(super) identity: String,
-    /// Changes when the topic has lost records, so that all appliers resync.
+    /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
     pub(super) lineage: String,
     /// What the records hold: `teleport`, or `raw <backend>`.
     pub(super) contents: String,
     /// The end of each partition.
     pub(super) ends: Vec<LogPosition>,
-    /// The first offset of each partition when the lineage began. A higher first offset means that records were
-    /// deleted.
+    /// The first offset of each partition at the time when the capture chose `lineage`. If a partition begins at a
+    /// higher offset now, records were deleted.
     pub(super) starts: Vec<i64>,
     /// The id of each raw table that the capture covers, by its name.
     pub(super) tables: BTreeMap<String, TableId>,
     /// Whether the topic holds every row of the source.
     pub(super) is_whole: bool,
-    /// The topic has everything that the source had at this time.
+    /// The time up to which the topic has every change of the source.
     pub(super) complete: Option<Micros>,
     /// The capture's lag in milliseconds.
     pub(super) lag_ms: u64,
@@ -101,9 +101,7 @@ impl State {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
         if state.format > StreamRecord::FORMAT {
-            return Err(Error::config(
-                "read the state of the topic: a newer driftless has written it; use that version",
-            ));
+            return Err(Error::config("a newer driftless has written the capture's state; use that version"));
         }
         if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
     }
@@ -118,7 +116,7 @@ impl State {
             owner: Owner(own.owner.clone()),
             scope: Scope { layout: own.layout.clone(), extent: own.extent.clone(), lanes: 1 },
             foreign: own.foreign,
-            lanes: vec![LaneRecord { epoch: own.epoch, number: own.number, beat: 0, checkpoint }],
+            lanes: vec![LaneRecord { epoch: own.epoch, number: own.number, heartbeat: 0, checkpoint }],
         }))
     }
 
@@ -127,8 +125,8 @@ impl State {
         let Some(stream) = &mut self.stream else { return };
         stream.number = number;
         stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
-        let has = |wanted: fn(StreamMark<'_>) -> bool| {
-            checkpoint.marks().any(|(mark, at)| wanted(mark) && *at == Position::End)
+        let has = |is_match: fn(StreamMark<'_>) -> bool| {
+            checkpoint.marks().any(|(mark, at)| is_match(mark) && *at == Position::End)
         };
         self.is_whole = has(|mark| matches!(mark, StreamMark::Settled(_) | StreamMark::Walk(WalkId::Clone(_))))
             && !has(|mark| mark == StreamMark::Replaced);
@@ -139,8 +137,8 @@ impl State {
         PartitionId::new(format!("kafka/{}/{index}", self.lineage))
     }
 
-    /// Returns whether records are gone, other than by compaction. `offsets` are the first and the next offset of a
-    /// partition now.
+    /// Returns whether partition `index` has lost records, other than by compaction. `first` and `next` are its
+    /// current first offset and end offset.
     pub(super) fn has_lost(&self, index: usize, (first, next): (i64, i64)) -> bool {
         self.starts.get(index).is_some_and(|start| first > *start)
             || self.ends.get(index).is_some_and(|end| next < end.offset)
@@ -148,7 +146,7 @@ impl State {
 
     /// Returns how far the topic is behind the capture's source at the time `now`.
     pub(super) fn delay(&self, now: Micros) -> Duration {
-        let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > SILENT);
+        let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > MAX_SILENCE);
         Duration::from_micros(silence.unwrap_or(0).unsigned_abs()).max(Duration::from_millis(self.lag_ms))
     }
 }
@@ -174,7 +172,7 @@ pub(super) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read the state of the topic: another program has written to it; capture into a new topic")
+    Error::corrupt("another program has written to the capture's state topic; capture into a new topic")
 }
 
 #[cfg(test)]

@@ -8,17 +8,18 @@ use base64::engine::general_purpose::STANDARD;
 use super::index::Index;
 use super::sink::Catalog;
 use super::source::Partition;
-use super::state::TableId;
+use super::state::{State, TableId};
 use super::topic::{Metadata, Topic};
 use crate::error::{Error, Result};
 use crate::model::{Batch, Layout, Op, Position, Table};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// The suffix of a range's name. Each table is one range, because one file holds all rows.
+/// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
+/// rows.
 const RANGE_SUFFIX: &str = "..";
 
-/// Which end of the topic reads the rows.
+/// Whether a pipeline reads the topic or writes it.
 #[derive(Clone)]
 pub(super) enum Role {
     /// An applier, which reads one partition.
@@ -35,41 +36,48 @@ pub(super) struct KafkaStore {
 }
 
 /// Returns the tables that the capture covers.
-pub(super) fn tables(topic: &Topic, known: &mut Metadata) -> Result<Vec<Arc<Table>>> {
-    let ids: Vec<TableId> = match (topic.options.layout, &known.state) {
+pub(super) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
+    let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
         (Layout::Teleport, _) => vec![0],
         (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
     };
-    ids.into_iter().map(|id| topic.table(known, id)).collect()
+    ids.into_iter().map(|id| topic.table(metadata, id)).collect()
 }
 
 impl Role {
+    /// Reads the capture's state. For an applier, fails like [`Partition::state`].
+    pub(super) fn state(&self, topic: &Topic) -> Result<Option<Arc<State>>> {
+        if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
+    }
+
     /// Returns the id that the rows of `table` must have.
     fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
         match self {
             Self::Capture(catalog) => catalog.id(table),
             Self::Applier(_) if topic.options.layout == Layout::Teleport => Ok(0),
             Self::Applier(_) => {
-                let known = topic.known();
-                known.tables.iter().find(|(_, known)| *known == table).map(|(id, _)| *id).ok_or_else(|| altered(table))
+                let tables = topic.cached().tables;
+                tables.iter().find(|(_, other)| *other == table).map(|(id, _)| *id).ok_or_else(|| altered(table))
             }
         }
     }
 
-    /// Fails for an applier unless the topic has every row. Otherwise a resync would remove the missing rows from the
+    /// Fails if an applier reads a topic that lacks rows. A resync from such a topic would remove those rows from the
     /// destination.
     fn refuse_incomplete(&self) -> Result<()> {
         if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
     }
 
-    /// Handles a row whose columns differ from those of `table`: fails for an applier, and succeeds for the capture.
+    /// Fails if this is an applier. Call it for a row that was written before `table` was altered; only the capture may
+    /// continue after such a row.
     fn refuse_other_shape(&self, table: &Table) -> Result<()> {
         if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
     }
 }
 
 fn altered(table: &Table) -> Error {
-    Error::transient(format!("read table {}: it was altered, and the capture is writing its rows again", table.name))
+    let name = &table.name;
+    Error::transient(format!("cannot read table {name}: it was altered, and the capture is writing its rows again"))
 }
 
 impl Store for KafkaStore {
@@ -83,18 +91,13 @@ impl Store for KafkaStore {
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         let role = self.role.clone();
-        self.topic.run(move |topic| {
-            match role {
-                Role::Applier(partition) => drop(partition.state()?),
-                Role::Capture(_) => drop(topic.read()?),
-            }
-            tables(topic, &mut topic.known())
-        })
+        self.topic.run(move |topic| role.state(topic).and_then(|_| tables(topic, &mut topic.cached())))
     }
 
-    /// Makes an applier notice a new raw table.
+    /// Gives each raw table a stamp, so that the engine notices when the topic has a new table.
     fn stamp(&self, table: &Table) -> Option<Stamp> {
-        let stamp = || Stamp { id: format!("kafka/{}", table.name), fingerprint: String::new(), goes_on: |_, _| true };
+        let stamp =
+            || Stamp { id: format!("kafka/{}", table.name), fingerprint: String::new(), is_continuous: |_, _| true };
         (self.topic.options.layout == Layout::Raw).then(stamp)
     }
 
@@ -107,8 +110,8 @@ impl Store for KafkaStore {
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
-            let gone =
-                || Error::position_lost(format!("continue the copy of {name}: the topic no longer has this table"));
+            let what = "the topic no longer has this table";
+            let gone = || Error::position_lost(format!("cannot continue the copy of {name}: {what}"));
             self.ranges(1).await?.into_iter().find(|range| range.name == name).ok_or_else(gone)
         })
     }
@@ -123,14 +126,14 @@ impl Store for KafkaStore {
         let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(&range.table));
         let after = after.boundary().filter(|_| *after != Position::Start).map(<[u8]>::to_vec);
         self.topic.run(move |topic| {
-            let wanted = role.id(topic, &table)?;
+            let current_id = role.id(topic, &table)?;
             let is_done = index.with(|rows| {
                 role.refuse_incomplete()?;
                 rows.scan(&table.name, after.as_deref(), |key, (id, own, body)| {
-                    if id != wanted {
+                    if id != current_id {
                         role.refuse_other_shape(&table)?;
                     }
-                    let number = batch.table(if id == wanted { &table } else { &own });
+                    let number = batch.table(if id == current_id { &table } else { &own });
                     batch.push(Op::Put, false, number, key, &body, 0);
                     Ok(batch.bytes() < fill_bytes)
                 })
@@ -146,12 +149,12 @@ impl Store for KafkaStore {
         let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         self.topic.run(move |topic| {
-            let wanted = role.id(topic, &table)?;
+            let current_id = role.id(topic, &table)?;
             index.with(|rows| {
                 role.refuse_incomplete()?;
                 for key in &keys {
                     match rows.get(&table.name, key)? {
-                        Some((id, own, body)) if id == wanted => {
+                        Some((id, own, body)) if id == current_id => {
                             let number = batch.table(&own);
                             batch.push(Op::Put, false, number, key, &body, 0);
                         }
@@ -166,18 +169,18 @@ impl Store for KafkaStore {
     }
 }
 
-/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier needs the heartbeats of
-/// all partitions, to distinguish them from those of a cluster that runs on its destination.
+/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must tell these from the
+/// heartbeats of a cluster that runs on its destination. For that it needs all of them, not only those in its own
+/// partition.
 pub(super) struct Heartbeats(pub(super) Arc<Topic>);
 
 impl Heartbeats {
-    /// Fills `batch` with the heartbeats whose key `is_wanted`.
+    /// Fills `batch` with the heartbeats whose keys `is_wanted` accepts.
     async fn read(&self, table: &Arc<Table>, mut batch: Batch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Batch> {
         let (state, number) = (self.0.run(|topic| topic.read()).await?.state, batch.table(table));
-        for (key, body) in state.iter().flat_map(|state| &state.heartbeats).filter(|(key, _)| is_wanted(key.as_bytes()))
-        {
-            let body =
-                STANDARD.decode(body).map_err(|_| Error::corrupt("read a heartbeat in the state of the topic"))?;
+        let heartbeats = state.iter().flat_map(|state| &state.heartbeats);
+        for (key, body) in heartbeats.filter(|(key, _)| is_wanted(key.as_bytes())) {
+            let body = STANDARD.decode(body).map_err(|_| Error::corrupt("cannot decode a heartbeat of the topic"))?;
             batch.push(Op::Put, false, number, key.as_bytes(), &body, 0);
         }
         Ok(batch)

@@ -1,4 +1,5 @@
-//! A topic and its cluster, which all streams of a pipeline share. Reads the newest state of the capture.
+//! The handles of a topic and of its Kafka cluster. All streams of a pipeline share them, and read the capture's newest
+//! state through them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -15,7 +16,7 @@ use super::lock;
 use super::reader::Reader;
 use super::state::{self, State, TableId};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Layout, Table};
+use crate::model::{Layout, StreamId, StreamRecord, Table};
 use crate::source::Fut;
 
 /// How long the error of a failed read of the state is cached. Otherwise each stream would wait for its own timeout.
@@ -39,8 +40,8 @@ pub(super) struct Options {
 /// Asks the brokers about topics. All methods block.
 pub(super) struct Cluster {
     pub(super) connection: Connection,
-    /// The name of the consumer group, and the client for metadata requests. That client reads no records, because a
-    /// metadata request would wait behind a fetch.
+    /// The name of the consumer group, and the client for metadata requests. That client never reads records; otherwise
+    /// a metadata request would have to wait for a fetch.
     probe: OnceLock<(String, BaseConsumer<Context>)>,
 }
 
@@ -50,13 +51,13 @@ impl Cluster {
         self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
     }
 
-    /// Returns the beginning of an error message about `topic`.
+    /// Returns the attempt for an error message: `<verb> topic <topic> at <brokers>`.
     pub(super) fn attempt(&self, verb: &str, topic: &str) -> String {
         format!("{verb} topic {topic} at {}", self.connection.brokers)
     }
 
     fn ask<T>(&self, topic: &str, ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>) -> Result<T> {
-        let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("ask Kafka: the topic was not opened"))?;
+        let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("cannot ask Kafka: the topic is not open"))?;
         let answer = ask(probe);
         // Drain the client's events. They may say why the request failed.
         let wait = Duration::from_millis(if answer.is_ok() { 0 } else { 20 });
@@ -87,17 +88,25 @@ impl Cluster {
 /// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
 #[derive(Clone, Default)]
 pub(super) struct Metadata {
-    /// `None` if no capture has claimed the topic.
+    /// The capture's state; `None` if no capture has claimed the topic.
     pub(super) state: Option<Arc<State>>,
     /// All raw tables that records of the topic may belong to.
     pub(super) tables: Arc<HashMap<TableId, Arc<Table>>>,
 }
 
+impl Metadata {
+    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
+    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+        self.state.as_ref().map_or(Ok(None), |state| state.record(stream))
+    }
+}
+
 #[derive(Default)]
 struct StateReader {
     reader: Option<Reader>,
-    known: Metadata,
-    /// The last read: requests made up to this time reuse its result. Also holds its error if it failed.
+    metadata: Metadata,
+    /// The outcome of the last read: a time, and the error if the read failed. A request that began by that time reuses
+    /// the outcome, and does not read again.
     last: Option<(Instant, Option<(Fault, String)>)>,
 }
 
@@ -108,7 +117,7 @@ pub(super) struct Topic {
     /// This process's membership in the consumer group, once a stream has joined.
     pub(super) group: Mutex<Option<Arc<Group>>>,
     reading: Mutex<StateReader>,
-    known: Mutex<Metadata>,
+    cached: Mutex<Metadata>,
 }
 
 impl std::fmt::Debug for Topic {
@@ -121,7 +130,7 @@ impl Topic {
     /// Creates the handle of a topic. Connects to nothing.
     pub(super) fn new(options: Options) -> Self {
         let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
-        Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), known: Mutex::default() }
+        Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
     }
 
     /// Creates the client, which connects at the first request. `pipeline` names the pipeline and its destination.
@@ -132,8 +141,8 @@ impl Topic {
         if self.cluster.probe.get().is_none() {
             let Options { group, topic, connection, .. } = &self.options;
             let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
-            // The probe gets no group. With one, it would look for the group's coordinator at once.
-            let probe = connection.client(&[("isolation.level", "read_committed")], Context::default())?;
+            // Do not set `group.id` for this client: it would look for the group's coordinator at once.
+            let probe = connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
             self.cluster.probe.get_or_init(|| (group, probe));
         }
         Ok(())
@@ -144,14 +153,14 @@ impl Topic {
         format!("{}.driftless", self.options.topic)
     }
 
-    /// Returns the beginning of an error message about this topic.
+    /// Returns the attempt for an error message about this topic, see [`Cluster::attempt`].
     pub(super) fn attempt(&self, verb: &str) -> String {
         self.cluster.attempt(verb, &self.options.topic)
     }
 
     /// Returns the result of the last successful [`Topic::read`].
-    pub(super) fn known(&self) -> Metadata {
-        lock(&self.known).clone()
+    pub(super) fn cached(&self) -> Metadata {
+        lock(&self.cached).clone()
     }
 
     /// Runs `work`, which blocks, on a thread of its own.
@@ -171,7 +180,7 @@ impl Topic {
             let begun = Instant::now();
             reading.last = Some(match self.catch_up(&mut reading) {
                 Ok(()) => {
-                    lock(&self.known).clone_from(&reading.known);
+                    lock(&self.cached).clone_from(&reading.metadata);
                     (begun, None)
                 }
                 Err(error) => {
@@ -182,15 +191,15 @@ impl Topic {
         }
         match &reading.last {
             Some((_, Some((fault, what)))) => Err(Error::new(*fault, what)),
-            _ => Ok(reading.known.clone()),
+            _ => Ok(reading.metadata.clone()),
         }
     }
 
     fn catch_up(&self, reading: &mut StateReader) -> Result<()> {
         let name = self.state_topic();
-        let StateReader { reader: open, known, .. } = reading;
+        let StateReader { reader: open, metadata, .. } = reading;
         if open.is_none() {
-            *known = Metadata::default();
+            *metadata = Metadata::default();
             if self.cluster.describe(&name)?.1.is_none() {
                 return Ok(());
             }
@@ -199,7 +208,7 @@ impl Topic {
         let Some(reader) = open else { return Ok(()) };
         let (_, end) = self.cluster.offsets(&name, 0)?;
         if reader.has_passed(&[(0, end + 1)]) && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)]) {
-            return Err(Error::transient(format!("{}: it has lost records", self.cluster.attempt("read", &name))));
+            return Err(Error::transient("it has lost records").during(self.cluster.attempt("read", &name)));
         }
         // Decode only the last state: there may be thousands that compaction has not removed yet.
         let mut newest = Vec::new();
@@ -209,26 +218,27 @@ impl Topic {
             if key == state::STATE {
                 value.clone_into(&mut newest);
             } else if let Some(id) = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok()) {
-                Arc::make_mut(&mut known.tables).insert(id, state::decode_table(value)?);
+                Arc::make_mut(&mut metadata.tables).insert(id, state::decode_table(value)?);
             }
             Ok(())
         })?;
         if !newest.is_empty() {
-            known.state = Some(Arc::new(State::decode(&newest).map_err(|error| error.during(self.attempt("open")))?));
+            let state = State::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
+            metadata.state = Some(Arc::new(state));
         }
         Ok(())
     }
 
-    /// Returns the table with this id. Reads the state again if the table is new. Blocks.
-    pub(super) fn table(&self, known: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
+    /// Returns the table with this id. If `metadata` lacks the table, reads the state again into it. Blocks.
+    pub(super) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
         static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
         if id == 0 {
             return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));
         }
-        if !known.tables.contains_key(&id) {
-            *known = self.read()?;
+        if !metadata.tables.contains_key(&id) {
+            *metadata = self.read()?;
         }
         // A transaction's changes may become visible shortly before its state.
-        known.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not recorded its table yet"))
+        metadata.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not recorded the table yet"))
     }
 }

@@ -12,11 +12,10 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use foldhash::HashMap;
-use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::Message as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{self, DeliveryResult, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
-use rdkafka::{ClientContext, Message as _};
 
 use super::client::{self, Context};
 use super::format::{Effect, Encoder, Format, HEADER, Header};
@@ -32,47 +31,33 @@ use crate::sink::Writer;
 use crate::source::Fut;
 
 /// LIMIT: how long Kafka may take to accept a record or to end a transaction.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
-const TRANSACTION: Duration = Duration::from_secs(600);
-/// How long the writer waits for answers before it checks whether all have arrived.
-const STEP: Duration = Duration::from_micros(200);
-/// How often the writer checks whether the topic has lost records or got more partitions.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
+/// Pause between two checks whether Kafka has acknowledged all records.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// How often the writer checks whether the topic has lost records or gained partitions.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
-/// LIMIT: changes that are sorted by partition together. They stay in the processor's cache until they are sent.
+/// LIMIT: how many changes the writer sorts by partition at a time. A group of this size stays in the processor's cache
+/// until it is sent.
 const GROUP: usize = 4096;
-/// LIMIT: records that wait in the client. One thread of the client compresses them all, and a writer that ran far
-/// ahead of it would only take processor time and cache from that thread.
-const QUEUE: usize = 3 * GROUP;
+/// LIMIT: records that wait in the client's queue. One thread of the client compresses them all. With a longer queue,
+/// the writer would only take processor time and cache from that thread.
+const MAX_QUEUED: usize = 3 * GROUP;
 
-/// LIMIT: heartbeats in the state. A cluster has a few auth servers, but each new one has a new name.
-const HEARTBEATS: usize = 32;
+/// LIMIT: heartbeats in the state. A cluster has few auth servers, but every replaced server leaves an entry behind.
+const MAX_HEARTBEATS: usize = 32;
 
-/// Collects the answers to the records of a transaction.
-#[derive(Default)]
-struct Answers {
-    context: Context,
-    /// The offset after the last accepted record of each partition, or the first error.
-    ends: Mutex<(HashMap<i32, i64>, Option<KafkaError>)>,
-}
+/// Kafka's answers in a transaction: the offset after the last accepted record of each partition, and the first error.
+type Answers = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
 
-impl ClientContext for Answers {
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.context.log(level, facility, message);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        self.context.error(error, reason);
-    }
-}
-
-impl ProducerContext for Answers {
+impl ProducerContext for Context<Answers> {
     type DeliveryOpaque = ();
 
     fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
-        let (ends, failed) = &mut *lock(&self.ends);
+        let (ends, failed) = &mut *lock(&self.data);
         match answer {
             Ok(record) => drop(ends.insert(record.partition(), record.offset() + 1)),
             Err((error, _)) => drop(failed.get_or_insert_with(|| error.clone())),
@@ -83,7 +68,7 @@ impl ProducerContext for Answers {
 /// The producer that owns the `transactional.id` of a topic. All methods block.
 pub(super) struct Transactions {
     topic: Arc<Topic>,
-    producer: BaseProducer<Answers>,
+    producer: BaseProducer<Context<Answers>>,
     /// The topic's `max.message.bytes`.
     max_record: usize,
 }
@@ -94,27 +79,27 @@ impl Transactions {
         let options = &topic.options;
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
-            ("transaction.timeout.ms", TRANSACTION.as_millis().to_string()),
-            ("message.timeout.ms", PATIENCE.as_millis().to_string()),
+            ("transaction.timeout.ms", TRANSACTION_TIMEOUT.as_millis().to_string()),
+            ("message.timeout.ms", WRITE_TIMEOUT.as_millis().to_string()),
             ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
             ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
-            ("queue.buffering.max.messages", QUEUE.to_string()),
+            ("queue.buffering.max.messages", MAX_QUEUED.to_string()),
             ("compression.type", options.compression.into()),
-            // Long enough for a partition's records of one group. Each transaction waits this long twice.
+            // Long enough to batch all records of a `GROUP` for one partition. Each transaction waits this long twice.
             ("linger.ms", "2".into()),
             // The coordinator asks for a retry while it still ends the previous transaction.
             ("retry.backoff.ms", "5".into()),
         ];
         let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let producer = options.connection.client(&properties, Answers::default())?;
+        let producer = options.connection.client(&properties, Context::new(Answers::default()))?;
         let begun = Self { topic: Arc::clone(topic), producer, max_record };
-        begun.producer.init_transactions(PATIENCE).map_err(|error| begun.fault(&error))?;
+        begun.producer.init_transactions(WRITE_TIMEOUT).map_err(|error| begun.fault(&error))?;
         Ok(begun)
     }
 
     fn fault(&self, error: &KafkaError) -> Error {
-        self.producer.poll(STEP);
-        self.producer.context().context.fault(&self.topic.attempt("write to"), error)
+        self.producer.poll(POLL_INTERVAL);
+        self.producer.context().fault(&self.topic.attempt("write to"), error)
     }
 
     /// Writes `state` in a transaction of its own.
@@ -130,25 +115,27 @@ impl Transactions {
                 // The queue gets room when Kafka answers, or when its records time out.
                 Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
                 Err((error, _)) => {
-                    return Err(self.fault(&lock(&self.producer.context().ends).1.take().unwrap_or(error)));
+                    // Unlock before `fault` polls the producer: the delivery callback takes the same lock.
+                    let first = lock(&self.producer.context().data).1.take();
+                    return Err(self.fault(&first.unwrap_or(error)));
                 }
             }
             self.take_answers();
         }
     }
 
-    /// Takes the answers for one batch of records, or sleeps if none has arrived. The client's own `poll` rounds its
-    /// timeout down to milliseconds and spins for the rest, which takes a core from the threads that send.
+    /// Processes Kafka's answers for one batch of records, or sleeps if none has arrived. It does not wait in the
+    /// client's `poll`, which busy-waits for any fraction of a millisecond. That would take a core from the sending
+    /// threads.
     fn take_answers(&self) {
         let unanswered = self.producer.in_flight_count();
         self.producer.poll(Duration::ZERO);
         if self.producer.in_flight_count() == unanswered {
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Sends a record to the topic of the state.
-    fn send_own(&self, key: &str, value: &[u8]) -> Result<()> {
+    fn send_to_state_topic(&self, key: &str, value: &[u8]) -> Result<()> {
         self.send(BaseRecord::to(&self.topic.state_topic()).partition(0).key(key.as_bytes()).payload(value))
     }
 
@@ -158,16 +145,16 @@ impl Transactions {
         while self.producer.in_flight_count() > 0 {
             self.take_answers();
         }
-        let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().ends));
+        let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().data));
         failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
     }
 
     /// Adds `state` to the open transaction, and commits it.
     fn commit(&self, state: &State) -> Result<()> {
-        let value = serde_json::to_vec(state).map_err(|_| Error::bug("encode the state of the topic"))?;
-        self.send_own(state::STATE, &value)?;
+        let value = serde_json::to_vec(state).map_err(|_| Error::bug("cannot encode the state of the topic"))?;
+        self.send_to_state_topic(state::STATE, &value)?;
         self.flush()?;
-        self.producer.commit_transaction(PATIENCE).map_err(|error| self.fault(&error))
+        self.producer.commit_transaction(WRITE_TIMEOUT).map_err(|error| self.fault(&error))
     }
 }
 
@@ -175,29 +162,24 @@ impl Transactions {
 type TableEncoder = (TableId, Arc<Encoder>);
 
 /// Writes the commits of the capture. All methods block.
-pub(super) struct Lane {
+struct Lane {
     sink: KafkaSink,
     transactions: Transactions,
     state: State,
     record: LaneRecord,
     /// The encoder of each table that this lane has written, by the table's name.
-    encoders: HashMap<String, (Arc<Table>, TableId, Arc<Encoder>)>,
-    /// The tables that the open transaction adds to the topic of the state.
+    encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
+    /// The tables that the open transaction adds to the state topic.
     new_tables: Vec<(TableId, Arc<Table>)>,
     /// The key, the value and the header of the record that is being written.
     buffers: [Vec<u8>; 3],
-    /// When the lane has last inspected the topic, and how many partitions it found.
+    /// The time of the last [`Lane::inspect`], and the number of partitions that it found.
     inspected: Option<(Instant, usize)>,
     /// Why the stream must start again before the next commit.
     restart: Option<String>,
 }
 
 impl Lane {
-    pub(super) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
-        let (encoders, new_tables, buffers) = Default::default();
-        Self { sink, transactions, state, record, encoders, new_tables, buffers, inspected: None, restart: None }
-    }
-
     fn commit(&mut self, commit: &Commit) -> Result<()> {
         if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed {
             return Ok(());
@@ -209,7 +191,7 @@ impl Lane {
             if error.fault() == Fault::Rejected {
                 // End the transaction now. While it is open, consumers wait for it.
                 drop(self.transactions.flush());
-                drop(self.transactions.producer.abort_transaction(PATIENCE));
+                drop(self.transactions.producer.abort_transaction(WRITE_TIMEOUT));
             }
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
@@ -231,7 +213,8 @@ impl Lane {
             }
         }
         for (id, table) in std::mem::take(&mut self.new_tables) {
-            self.transactions.send_own(&format!("{}{id}", state::TABLE), state::encode_table(&table).as_bytes())?;
+            let key = format!("{}{id}", state::TABLE);
+            self.transactions.send_to_state_topic(&key, state::encode_table(&table).as_bytes())?;
         }
         if let Some((lag, complete)) = *lock(&self.sink.catalog.progress) {
             (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
@@ -239,7 +222,7 @@ impl Lane {
         self.state.advance(commit.number, &self.record.checkpoint);
         self.transactions.commit(&self.state)?;
         self.record.number = commit.number;
-        self.sink.index.expect(&self.state.ends);
+        self.sink.index.note_committed(&self.state.ends);
         Ok(())
     }
 
@@ -248,9 +231,9 @@ impl Lane {
         if self.inspected.is_some_and(|(last, _)| last.elapsed() < INSPECT_EVERY) {
             return Ok(());
         }
-        self.sink.index.tidy();
+        self.sink.index.drop_if_idle();
         let topic = &self.sink.topic;
-        let lost = || Error::transient(format!("{}: it has lost records", topic.attempt("write to")));
+        let lost = || Error::transient("it has lost records").during(topic.attempt("write to"));
         let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
         for (index, start) in self.state.starts.iter().enumerate() {
             // Do not compare the end: the brokers may not show the last transaction yet.
@@ -259,22 +242,22 @@ impl Lane {
             }
         }
         let before = self.inspected.replace((Instant::now(), partitions));
-        if let Some(grown) = admin::grown(topic, partitions).filter(|_| before.is_none_or(|(_, had)| had != partitions))
-        {
-            tracing::warn!(mend = grown.mend, "{}", grown.what);
+        let has_changed = before.is_none_or(|(_, had)| had != partitions);
+        if let Some(grown) = admin::unused_partitions(topic, partitions).filter(|_| has_changed) {
+            tracing::warn!(mend = grown.advice, "{}", grown.what);
         }
         Ok(())
     }
 
-    /// Records the tables that the sink was prepared for.
+    /// Adds the tables from the last call of `prepare` to the state.
     fn note_tables(&mut self) -> Result<()> {
         let Some(tables) = lock(&self.sink.catalog.prepared).take() else { return Ok(()) };
-        let known = self.sink.topic.known().tables;
+        let recorded = self.sink.topic.cached().tables;
         self.state.tables.clear();
         for table in tables {
             let id = self.sink.catalog.id(&table)?;
             self.state.tables.insert(table.name.clone(), id);
-            self.new_tables.extend((known.get(&id) != Some(&table)).then_some((id, table)));
+            self.new_tables.extend((recorded.get(&id) != Some(&table)).then_some((id, table)));
         }
         Ok(())
     }
@@ -290,7 +273,7 @@ impl Lane {
                 match row.op {
                     Op::Put | Op::Delete => self.write_row(row, now)?,
                     Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
-                        // A table without a name has only one layout, and the row's own table describes it.
+                        // An unnamed table cannot be altered, so the table of the clear describes all its rows.
                         let table = if table.name.is_empty() { row.table } else { &table };
                         self.write_row(Row { op: Op::Delete, table, key, ..row }, now).map(|()| true)
                     })?),
@@ -307,10 +290,8 @@ impl Lane {
                         if is_whole {
                             self.write_row(Row { op: Op::Put, body: &body, ..row }, now)?;
                         } else {
-                            self.resync(&format!(
-                                "lacks the values that a change of {} left out",
-                                shown(&row.table.name, key)
-                            ));
+                            let key = shown(&row.table.name, key);
+                            self.resync(&format!("a change of {key} is partial, and the topic lacks the rest"));
                         }
                     }
                 }
@@ -337,30 +318,29 @@ impl Lane {
         Slice::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
     }
 
-    /// Makes the stream resync after this commit. `why` is a sentence about the topic, without its subject.
+    /// Makes the stream resync after this commit. `why` says what is wrong with the topic.
     fn resync(&mut self, why: &str) {
         self.record.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
-        self.restart =
-            Some(format!("{}: it {why}; a resync writes the rows again", self.sink.topic.attempt("write to")));
+        let attempt = self.sink.topic.attempt("write to");
+        self.restart = Some(format!("cannot {attempt}: {why}; a resync writes the rows again"));
     }
 
-    /// Returns the id and the encoder of `table`.
     fn encoder(&mut self, table: &Arc<Table>) -> Result<TableEncoder> {
-        if let Some((_, id, encoder)) = self.encoders.get(&table.name).filter(|known| Arc::ptr_eq(&known.0, table)) {
-            return Ok((*id, Arc::clone(encoder)));
+        if let Some((_, encoder)) = self.encoders.get(&table.name).filter(|(cached, _)| Arc::ptr_eq(cached, table)) {
+            return Ok(encoder.clone());
         }
         let (catalog, topic) = (Arc::clone(&self.sink.catalog), Arc::clone(&self.sink.topic));
         let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Teleport);
         if !is_item && self.state.tables.get(&table.name) != Some(&id) {
             self.new_tables.push((id, Arc::clone(table)));
             if self.state.tables.insert(table.name.clone(), id).is_some() {
-                self.resync(&format!("has the rows of table {} with other columns", table.name));
+                self.resync(&format!("its rows of table {} have outdated columns", table.name));
             }
         }
         let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, topic.options.topic.as_str()));
         let described = columns.describe(table)?;
         let encoder = Arc::new(Encoder::new(topic.options.format, columns, &described, is_item, names));
-        self.encoders.insert(table.name.clone(), (Arc::clone(table), id, Arc::clone(&encoder)));
+        self.encoders.insert(table.name.clone(), (Arc::clone(table), (id, Arc::clone(&encoder))));
         Ok((id, encoder))
     }
 
@@ -370,7 +350,7 @@ impl Lane {
         self.write_to(self.partition(row), &encoder, row, now)
     }
 
-    /// As [`Lane::write_row`], for a caller that knows the row's partition and encoder.
+    /// Sends the records for a put or a delete to `partition`.
     fn write_to(&mut self, partition: u16, (table, encoder): &TableEncoder, row: Row<'_>, now: Micros) -> Result<()> {
         let (table, [key, value, _]) = (*table, &mut self.buffers);
         let effect = encoder.encode(row, now, key, value)?;
@@ -386,24 +366,24 @@ impl Lane {
         Ok(())
     }
 
-    /// Sends the record in the buffers, with the next number of its partition.
+    /// Sends the key and the value in the buffers as one record, with the next sequence number of its partition.
     fn send(&mut self, partition: u16, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
         let options = &self.sink.topic.options;
         let end = &mut self.state.ends[usize::from(partition)];
         end.sequence += 1;
-        let [key, value, own] = &mut self.buffers;
-        Header { sequence: end.sequence, ..header }.encode(own)?;
-        let (size, limit) = (key.len() + value.len() + own.len() + OVERHEAD, self.transactions.max_record);
+        let [key, value, encoded] = &mut self.buffers;
+        Header { sequence: end.sequence, ..header }.encode(encoded)?;
+        let (size, limit) = (key.len() + value.len() + encoded.len() + OVERHEAD, self.transactions.max_record);
         if size > limit {
             return Err(Error::rejected(format!(
-                "write {} to topic {}: its record has {size} bytes, but the topic takes only {limit}; raise the topic's \
-                 `max.message.bytes`, or leave the key out",
+                "cannot write {} to topic {}: its record has {size} bytes, but the topic takes only {limit}; raise the \
+                 topic's `max.message.bytes`, or leave the key out",
                 shown(&row.table.name, row.key),
                 options.topic
             )));
         }
         let mut headers =
-            OwnedHeaders::new_with_capacity(2).insert(message::Header { key: HEADER, value: Some(&own[..]) });
+            OwnedHeaders::new_with_capacity(2).insert(message::Header { key: HEADER, value: Some(&encoded[..]) });
         if options.format != Format::Binary {
             let name = message::Header { key: "__debezium.context.connectorLogicalName", value: Some(&options.topic) };
             headers = headers.insert(name);
@@ -412,11 +392,11 @@ impl Lane {
         self.transactions.send(if has_value { record.payload(&value[..]) } else { record })
     }
 
-    /// Lists a heartbeat in the state. It stays after its delete, because a destination may still have it.
+    /// Adds a heartbeat to the state. A delete of its key does not remove it: a destination may still have the row.
     fn note_heartbeat(&mut self, row: Row<'_>) {
         let all = &mut self.state.heartbeats;
         all.insert(String::from_utf8_lossy(row.key).into_owned(), STANDARD.encode(row.body));
-        if all.len() > HEARTBEATS {
+        if all.len() > MAX_HEARTBEATS {
             let expires = |body: &String| convert::item(&STANDARD.decode(body).ok()?).ok()?.expires;
             let oldest = all.iter().min_by_key(|(_, body)| expires(body)).map(|(key, _)| key.clone());
             all.retain(|key, _| Some(key) != oldest.as_ref());
@@ -424,8 +404,8 @@ impl Lane {
     }
 }
 
-/// Returns the changes in order. A row that was read from a store gets no time, even if the store knows one. That marks
-/// its record as part of a snapshot.
+/// Returns the changes in order. Sets the commit time to 0 in each row that was read from a store, so that its record
+/// is marked as part of a snapshot.
 fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
     changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
 }
@@ -434,14 +414,16 @@ fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
 pub(super) struct KafkaWriter(Arc<Mutex<Lane>>);
 
 impl KafkaWriter {
-    pub(super) fn new(lane: Lane) -> Self {
+    pub(super) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
+        let (encoders, new_tables, buffers, inspected, restart) = Default::default();
+        let lane = Lane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
         Self(Arc::new(Mutex::new(lane)))
     }
 }
 
 impl Writer for KafkaWriter {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(async { Err(Error::bug("stage changes: a topic takes only whole commits")) })
+        Box::pin(async { Err(Error::bug("cannot stage changes: a topic takes only whole commits")) })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {

@@ -1,8 +1,8 @@
 //! The fastest possible source and sink, so that a bench measures only the engine between them.
 //!
-//! [`Flood`] fills batches from a table of ready-made keys and one body. [`Drain`] counts what arrives, or keeps the
-//! last body of each key in a hash map per lane. Neither keeps history, and checkpoints live only as long as the
-//! process.
+//! [`BenchSource`] fills batches from a table of ready-made keys and one body. [`BenchSink`] counts what arrives, or
+//! keeps the last body of each key in a hash map per lane. Neither keeps history, and checkpoints live only as long as
+//! the process.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,12 @@ use std::sync::{Arc, Mutex};
 use hashbrown::HashMap;
 
 use crate::backends::memory::faults::lock;
+use crate::backends::memory::sink::new_record;
 use crate::backends::memory::world::{position_after, transaction};
 use crate::error::Error;
 use crate::model::{
-    Batch, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, Position, Steps, StreamId, StreamRecord, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, Position, Steps, StreamId, StreamRecord,
+    Table,
 };
 use crate::pool::Pool;
 use crate::sink::{Limits, Sink, Writer};
@@ -23,18 +25,18 @@ use crate::store::{Range, Store};
 
 /// A source that delivers a given number of puts over a fixed set of keys. The keys come in a fixed, scattered order.
 #[derive(Clone)]
-pub struct Flood {
+pub struct BenchSource {
     keys: Arc<Vec<[u8; 16]>>,
     body: Arc<[u8]>,
     total: u64,
     per_transaction: usize,
 }
 
-impl Flood {
+impl BenchSource {
     /// Creates a source of `total` puts over `keys` keys. Each body has `body` bytes, and each transaction
     /// `per_transaction` puts.
     pub fn new(keys: usize, body: usize, total: u64, per_transaction: usize) -> Self {
-        assert!(keys > 0 && body >= 8 && per_transaction > 0, "a flood needs keys, puts and bodies of 8 bytes or more");
+        assert!(keys > 0 && body >= 8 && per_transaction > 0, "a bench needs keys, puts and bodies of 8 bytes or more");
         let key = |n: usize| {
             let mut key = *b"/flood/000000000";
             // An odd multiplier gives each `n` a different value, in a scattered order. Sorted keys would make trees
@@ -53,8 +55,8 @@ impl Flood {
     }
 }
 
-impl Source for Flood {
-    crate::without!(repin, kept, keep, concern, strained);
+impl Source for BenchSource {
+    crate::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
@@ -67,31 +69,31 @@ impl Source for Flood {
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
             let delivered = transaction(from.get(&Self::partition()))?;
-            let tail = FloodTail { flood: self.clone(), pool: pool.clone(), delivered, table: Arc::default() };
+            let tail = BenchTail { source: self.clone(), pool: pool.clone(), delivered, table: Arc::default() };
             Ok(Box::new(tail) as Box<dyn Tail>)
         })
     }
 }
 
-struct FloodTail {
-    flood: Flood,
+struct BenchTail {
+    source: BenchSource,
     pool: Pool,
     delivered: u64,
     table: Arc<Table>,
 }
 
-impl FloodTail {
+impl BenchTail {
     fn fill(&mut self, batch: &mut Batch) {
         let base = if self.delivered == 0 { Position::Start } else { position_after(self.delivered) };
-        batch.begin(&Flood::partition(), base, Steps::Ordinal);
+        batch.begin(&BenchSource::partition(), base, Steps::Ordinal);
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
-        while batch.bytes() < full && self.delivered < self.flood.total {
-            let left = self.flood.total - self.delivered;
-            let transaction = left.min(self.flood.per_transaction as u64);
+        while batch.bytes() < full && self.delivered < self.source.total {
+            let left = self.source.total - self.delivered;
+            let transaction = left.min(self.source.per_transaction as u64);
             for n in self.delivered..self.delivered + transaction {
-                let key = &self.flood.keys[(n % self.flood.keys.len() as u64) as usize];
-                batch.push(Op::Put, false, table, key, &self.flood.body, n as i64);
+                let key = &self.source.keys[(n % self.source.keys.len() as u64) as usize];
+                batch.push(Op::Put, false, table, key, &self.source.body, n as i64);
             }
             self.delivered += transaction;
             batch.mark(position_after(self.delivered));
@@ -99,10 +101,10 @@ impl FloodTail {
     }
 }
 
-impl Tail for FloodTail {
+impl Tail for BenchTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async move {
-            if self.delivered >= self.flood.total {
+            if self.delivered >= self.source.total {
                 std::future::pending::<()>().await;
             }
             let mut batch = self.pool.take().await;
@@ -117,7 +119,7 @@ impl Tail for FloodTail {
 }
 
 /// An empty store: this source delivers all rows through its tail.
-impl Store for Flood {
+impl Store for BenchSource {
     crate::without!(begin, stamp, visible, frozen);
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
@@ -144,9 +146,9 @@ impl Store for Flood {
     }
 }
 
-/// What a [`Drain`] does with the changes that arrive.
+/// What a [`BenchSink`] does with the changes that arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DrainMode {
+pub enum SinkMode {
     /// Counts changes.
     Count,
     /// Keeps the last body of each key.
@@ -155,20 +157,20 @@ pub enum DrainMode {
 
 /// A sink that accepts every commit immediately.
 #[derive(Clone)]
-pub struct Drain(Arc<DrainState>);
+pub struct BenchSink(Arc<SinkState>);
 
-struct DrainState {
-    mode: DrainMode,
+struct SinkState {
+    mode: SinkMode,
     limits: Limits,
     taken: AtomicU64,
     records: Mutex<BTreeMap<StreamId, StreamRecord>>,
 }
 
-impl Drain {
+impl BenchSink {
     /// Creates the sink, with these limits for commits.
-    pub fn new(mode: DrainMode, limits: Limits) -> Self {
+    pub fn new(mode: SinkMode, limits: Limits) -> Self {
         let (taken, records) = (AtomicU64::new(0), Mutex::default());
-        Self(Arc::new(DrainState { mode, limits, taken, records }))
+        Self(Arc::new(SinkState { mode, limits, taken, records }))
     }
 
     /// Returns how many changes arrived, after coalescing.
@@ -178,8 +180,8 @@ impl Drain {
     }
 }
 
-impl Sink for Drain {
-    crate::without!(attach_source, beat, prepare, preflight, lost, settle, forget);
+impl Sink for BenchSink {
+    crate::without!(attach_source, heartbeat, prepare, preflight, lost, settle, forget);
 
     fn limits(&self) -> Limits {
         self.0.limits
@@ -192,19 +194,12 @@ impl Sink for Drain {
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         Box::pin(async move {
             let mut records = lock(&self.0.records);
-            let record = records.entry(claim.stream.clone()).or_insert_with(|| StreamRecord {
-                format: StreamRecord::FORMAT,
-                owner: claim.owner.clone(),
-                scope: claim.scope.clone(),
-                foreign: claim.foreign,
-                lanes: vec![LaneRecord::default(); usize::from(claim.scope.lanes)],
-            });
+            let record = records.entry(claim.stream.clone()).or_insert_with(|| new_record(claim));
             let lane = record.lanes.get_mut(usize::from(claim.lane));
-            let lane = lane
-                .ok_or_else(|| Error::bug("claim a lane of a drain: the stream was first claimed with fewer lanes"))?;
+            let lane = lane.ok_or_else(|| Error::bug("the stream was first claimed with fewer lanes").during(claim))?;
             lane.epoch += 1;
-            let writer = DrainWriter {
-                drain: Arc::clone(&self.0),
+            let writer = BenchWriter {
+                sink: Arc::clone(&self.0),
                 stream: claim.stream.clone(),
                 lane: usize::from(claim.lane),
                 rows: HashMap::default(),
@@ -214,15 +209,15 @@ impl Sink for Drain {
     }
 }
 
-struct DrainWriter {
-    drain: Arc<DrainState>,
+struct BenchWriter {
+    sink: Arc<SinkState>,
     stream: StreamId,
     lane: usize,
     rows: HashMap<Vec<u8>, Vec<u8>, foldhash::fast::FixedState>,
 }
 
-impl DrainWriter {
-    fn keep(&mut self, changes: &crate::model::Changes) {
+impl BenchWriter {
+    fn keep(&mut self, changes: &Changes) {
         for row in changes.iter() {
             match self.rows.get_mut(row.key) {
                 Some(body) if row.op == Op::Put => {
@@ -235,25 +230,25 @@ impl DrainWriter {
         }
     }
 
-    fn take(&mut self, changes: &crate::model::Changes) {
-        if self.drain.mode == DrainMode::Keep {
+    fn take(&mut self, changes: &Changes) {
+        if self.sink.mode == SinkMode::Keep {
             self.keep(changes);
         }
         // ORDERING: Relaxed: the count guards no other data.
-        self.drain.taken.fetch_add(changes.len() as u64, Ordering::Relaxed);
+        self.sink.taken.fetch_add(changes.len() as u64, Ordering::Relaxed);
     }
 }
 
-impl Writer for DrainWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<crate::model::Changes>) -> Fut<'a, ()> {
+impl Writer for BenchWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
         self.take(changes);
         Box::pin(async { Ok(()) })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         self.take(&commit.changes);
-        let mut records = lock(&self.drain.records);
-        let record = records.get_mut(&self.stream).expect("a writer's stream was claimed");
+        let mut records = lock(&self.sink.records);
+        let record = records.get_mut(&self.stream).expect("a writer's stream must exist");
         let lane = &mut record.lanes[self.lane];
         lane.number = commit.number;
         lane.checkpoint.retain(|partition| !commit.forget.contains(partition));

@@ -80,7 +80,7 @@ fn field(bytes: &[u8]) -> Result<(Option<&[u8]>, &[u8])> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read a body of the memory backend: it is not a version and two fields")
+    Error::corrupt("cannot read a body of the memory backend: expected a version and two fields")
 }
 
 #[cfg(test)]

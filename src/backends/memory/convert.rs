@@ -13,7 +13,7 @@ pub fn converter() -> Box<dyn Converter> {
 struct Same;
 
 impl Converter for Same {
-    crate::without!(left_out, expires, identity_key, identity, heartbeats, heartbeat);
+    crate::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::AsIs)

@@ -2,7 +2,8 @@
 //!
 //! Each call asks a [`Plan`] for its [`Outcome`]. The simulation sets a plan with a seed; a test of one sequence of
 //! events sets a [`Script`]. The backend has no randomness, clock or thread, so the same outcomes repeat the same run.
-//! An outcome is what really happens to the call, even if the caller does not learn it.
+//! An outcome says what really happens to the call. The caller may see something else, such as an error for a commit
+//! that was applied.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -10,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::error::{Error, Result};
 
-/// A function of the backend. A [`Plan`] decides the outcome of each call to it.
+/// A method of the memory backend into which a [`Plan`] can inject a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Site {
     /// `Source::head`.
@@ -31,8 +32,8 @@ pub enum Site {
     Inspect,
     /// `Sink::claim`.
     Claim,
-    /// `Sink::beat`.
-    Beat,
+    /// `Sink::heartbeat`.
+    Heartbeat,
     /// `Writer::stage`.
     Stage,
     /// `Writer::commit`.
@@ -46,7 +47,7 @@ pub enum Outcome {
     Go,
     /// The call succeeds after this many polls.
     Slow(u32),
-    /// The call waits until the test calls `lift` on the source or sink. Then it succeeds.
+    /// The call waits until the test calls `release_held` on the source or sink. Then it succeeds.
     Hold,
     /// The call changes nothing, and the caller gets an error. If the call stages or commits changes, the writer's
     /// connection breaks, too.
@@ -65,15 +66,6 @@ pub trait Plan: Send {
     fn draw(&mut self, site: Site) -> Outcome;
 }
 
-/// A plan in which every call succeeds.
-pub struct NoFaults;
-
-impl Plan for NoFaults {
-    fn draw(&mut self, _: Site) -> Outcome {
-        Outcome::Go
-    }
-}
-
 /// A plan that is a list of outcomes. Each call consumes the first outcome that is listed for its [`Site`], and
 /// succeeds if there is none.
 #[derive(Default)]
@@ -90,13 +82,13 @@ impl Plan for Script {
 pub(super) struct Faults {
     pub(super) plan: Box<dyn Plan>,
     /// How often [`Faults::release_held`] was called. A held call continues when this number changes.
-    lifted: u64,
+    releases: u64,
     wakers: Vec<Waker>,
 }
 
 impl Default for Faults {
     fn default() -> Self {
-        Self { plan: Box::new(NoFaults), lifted: 0, wakers: Vec::new() }
+        Self { plan: Box::new(Script::default()), releases: 0, wakers: Vec::new() }
     }
 }
 
@@ -115,13 +107,13 @@ impl Faults {
 
     /// Releases all calls that [`Outcome::Hold`] blocks.
     pub(super) fn release_held(&mut self) {
-        self.lifted += 1;
+        self.releases += 1;
         self.changed();
     }
 
     /// Begins a call at `site`, and asks the plan for its outcome.
     pub(super) fn begin(&mut self, site: Site) -> Call {
-        Call { outcome: self.plan.draw(site), since: self.lifted }
+        Call { outcome: self.plan.draw(site), since: self.releases }
     }
 }
 
@@ -142,7 +134,7 @@ impl Call {
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
-            Outcome::Hold if faults.lifted == self.since => {
+            Outcome::Hold if faults.releases == self.since => {
                 faults.wait(cx);
                 Poll::Pending
             }
@@ -155,7 +147,7 @@ impl Call {
         match self.outcome {
             Outcome::Go | Outcome::Slow(_) | Outcome::Hold => Ok(()),
             Outcome::Reject | Outcome::AnswerLost | Outcome::Late => {
-                Err(Error::transient(format!("{attempt}: the connection was lost")))
+                Err(Error::transient(format!("cannot {attempt}: the connection was lost")))
             }
         }
     }
@@ -176,7 +168,7 @@ pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &
         Site::Get => "read rows of a memory store",
         Site::Inspect => "inspect a memory sink",
         Site::Claim => "claim a lane of a memory sink",
-        Site::Beat => "send a heartbeat to a memory sink",
+        Site::Heartbeat => "send a heartbeat to a memory sink",
         Site::Stage => "stage changes in a memory sink",
         Site::Commit => "commit to a memory sink",
     })

@@ -22,6 +22,6 @@ mod writer;
 
 pub use body::Body;
 pub use convert::converter;
-pub use faults::{NoFaults, Outcome, Plan, Script, Site};
+pub use faults::{Outcome, Plan, Script, Site};
 pub use sink::{Landed, MemorySink, SinkBackup, SinkRows, Written};
 pub use world::{Backup, Rows, Version, World, Write};

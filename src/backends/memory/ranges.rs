@@ -30,7 +30,7 @@ pub(super) fn cut(table: &Arc<Table>, keys: &[&[u8]], count: usize) -> Vec<Range
 
 /// Reads the table and the bounds from the name of a range.
 pub(super) fn read(name: &str) -> Result<Span> {
-    let broken = || Error::corrupt(format!("read range {name:?} of a memory store: it is not a table and two keys"));
+    let broken = || Error::corrupt(format!("cannot read memory range {name:?}: it is not a table and two keys"));
     let (table, keys) = name.rsplit_once('/').ok_or_else(broken)?;
     let (first, end) = bounds(keys).ok_or_else(broken)?;
     Ok(Span { table: table.to_owned(), first, end: Some(end).filter(|end| !end.is_empty()) })

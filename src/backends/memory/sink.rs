@@ -204,18 +204,18 @@ impl State {
     /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
     pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
         let commit = &sent.commit;
-        let attempt = || format!("commit {} of lane {} of stream {}", commit.number, sent.lane, sent.stream);
+        let attempt = || format!("apply commit {} of lane {} of stream {}", commit.number, sent.lane, sent.stream);
         let record = self.data.streams.get(&sent.stream).and_then(|stream| stream.lanes.get(usize::from(sent.lane)));
         let record = record.filter(|lane| lane.epoch == sent.epoch);
-        let record =
-            record.ok_or_else(|| Error::fenced(format!("{}: another process has claimed the lane", attempt())))?;
+        let fenced = || Error::fenced("another process has claimed the lane").during(attempt());
+        let record = record.ok_or_else(fenced)?;
         if !(late && cfg!(mutate = "late_twin_accepted")) {
-            // `sent.given` is out of date for a delayed commit: its writer may have sent later commits meanwhile.
-            let given = if late { record.number } else { sent.given };
-            match CommitState::of(record.number, commit.number, given) {
+            // `sent.highest_sent` is out of date for a delayed commit: its writer may have sent more commits since.
+            let highest_sent = if late { record.number } else { sent.highest_sent };
+            match CommitState::of(record.number, commit.number, highest_sent) {
                 Ok(CommitState::Landed) => return Ok(()),
                 _ if sent.lacks_stage => {
-                    return Err(Error::new(Fault::StageLost, format!("{}: the staged changes are gone", attempt())));
+                    return Err(Error::new(Fault::StageLost, "the staged changes are gone").during(attempt()));
                 }
                 other => drop(other.map_err(|error| error.during(attempt()))?),
             }
@@ -250,38 +250,39 @@ impl State {
     }
 
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let record = self.data.streams.entry(claim.stream.clone()).or_insert_with(|| StreamRecord {
-            format: StreamRecord::FORMAT,
-            owner: claim.owner.clone(),
-            scope: claim.scope.clone(),
-            foreign: claim.foreign,
-            lanes: vec![LaneRecord::default(); usize::from(claim.scope.lanes)],
-        });
+        let record = self.data.streams.entry(claim.stream.clone()).or_insert_with(|| new_record(claim));
         let lane = record.lanes.get(usize::from(claim.lane)).map_or((0, 0), |lane| (lane.epoch, lane.number));
         admit(claim, LaneState::Claimed { epoch: lane.0, number: lane.1 })?;
         if record.lanes.len() != usize::from(claim.scope.lanes) {
-            relane(record, claim.scope.lanes);
+            change_lane_count(record, claim.scope.lanes);
         }
         record.owner = claim.owner.clone();
         record.scope = claim.scope.clone();
         let lane = &mut record.lanes[usize::from(claim.lane)];
         lane.epoch += 1;
-        lane.beat = 0;
+        lane.heartbeat = 0;
         Ok(lane.clone())
     }
 
-    fn beat(&mut self, stream: &StreamId, lane: u16, epoch: u64) {
+    fn heartbeat(&mut self, stream: &StreamId, lane: u16, epoch: u64) {
         let record = self.data.streams.get_mut(stream);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(lane)));
         if let Some(lane) = lane.filter(|lane| lane.epoch == epoch) {
-            lane.beat += 1;
+            lane.heartbeat += 1;
         }
     }
 }
 
+/// Returns the record of a stream before its first claim.
+pub(super) fn new_record(claim: &Claim) -> StreamRecord {
+    let (owner, scope) = (claim.owner.clone(), claim.scope.clone());
+    let lanes = vec![LaneRecord::default(); usize::from(scope.lanes)];
+    StreamRecord { format: StreamRecord::FORMAT, owner, scope, foreign: claim.foreign, lanes }
+}
+
 /// Changes the number of lanes of a stream. Each lane starts at the frontier: the checkpoint that all old lanes have
 /// passed. Its commit numbers start above all old ones, so that the sink refuses old commits that arrive late.
-fn relane(record: &mut StreamRecord, lanes: u16) {
+fn change_lane_count(record: &mut StreamRecord, lanes: u16) {
     let checkpoint = record.frontier();
     let number = record.lanes.iter().map(|lane| lane.number).max().unwrap_or(0) + 2;
     record.lanes.resize(usize::from(lanes), LaneRecord::default());
@@ -302,7 +303,7 @@ fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, writ
     let mut filled = vec![];
     for row in changes.iter().filter(|row| row.op == Op::Patch) {
         let older = rows.get(&(row.table.name.clone(), row.from.unwrap_or(row.key).to_vec()));
-        let older = older.ok_or_else(|| Error::corrupt("commit to a memory sink: a patch has no row to patch"))?;
+        let older = older.ok_or_else(|| Error::corrupt("cannot commit to a memory sink: a patch has no row"))?;
         let body = Body::read(row.body)?.filled(Body::read(older)?).bytes();
         filled.push(((row.table.name.clone(), row.key.to_vec()), body));
     }
@@ -349,12 +350,12 @@ impl Sink for MemorySink {
         })
     }
 
-    fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
         Box::pin(async move {
-            let mut call = self.lock().faults.begin(Site::Beat);
+            let mut call = self.lock().faults.begin(Site::Heartbeat);
             std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
             if !matches!(call.outcome, Outcome::Reject | Outcome::Late) {
-                self.lock().beat(stream, lane, epoch);
+                self.lock().heartbeat(stream, lane, epoch);
             }
             call.refused("send a heartbeat to a memory sink")
         })

@@ -18,7 +18,7 @@ use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
 impl Source for World {
-    crate::without!(repin, kept, keep, concern, strained);
+    crate::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
@@ -31,7 +31,7 @@ impl Source for World {
         Box::pin(async move {
             pass(&self.state, |state| &mut state.faults, Site::Pin).await?;
             let (head, last_head) = self.lock().pin();
-            self.seen(last_head).await;
+            self.wait_until_visible(last_head).await;
             Ok(head)
         })
     }
@@ -47,7 +47,7 @@ impl Source for World {
 
 impl World {
     /// Waits until readers see `transaction`.
-    pub(super) async fn seen(&self, transaction: u64) {
+    pub(super) async fn wait_until_visible(&self, transaction: u64) {
         poll_fn(|cx| {
             let mut state = self.lock();
             // A backup that was restored in the meantime may end before `transaction`.
@@ -73,8 +73,8 @@ impl State {
         (head, self.last_head)
     }
 
-    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a copy of `from` that
-    /// marks the partitions of [`Data::passed`] as ended.
+    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and the checkpoint to start
+    /// from: `from`, plus `End` for each ancestor partition that `from` does not list.
     fn connect(&mut self, from: &Checkpoint, pool: &Pool) -> Result<(u64, Checkpoint)> {
         self.data.prove(from)?;
         self.pool = Some(pool.clone());
@@ -96,9 +96,7 @@ impl State {
 impl Data {
     /// Fails if the source no longer has every change after `from`.
     fn prove(&self, from: &Checkpoint) -> Result<()> {
-        let Some(slot) = &self.slot else {
-            return Err(lost("the slot is gone"));
-        };
+        let slot = self.slot.as_ref().ok_or_else(|| lost("the slot is gone"))?;
         for (partition, position) in from.iter().filter(|(partition, _)| !partition.is_engine()) {
             self.prove_partition(partition, position)?;
             let released = slot.get(partition);
@@ -119,8 +117,7 @@ impl Data {
         Ok(())
     }
 
-    /// Returns the partitions that were read to the end before `from`: all ancestors of the partitions that `from`
-    /// names.
+    /// Returns all ancestors of the partitions in `from`. A stream that is at `from` has read them to their end.
     pub(super) fn passed(&self, from: &Checkpoint) -> BTreeSet<PartitionId> {
         let mut passed = BTreeSet::new();
         // Children come after their parents in the list, so one pass from its end finds all ancestors.
@@ -149,5 +146,5 @@ impl Data {
 }
 
 pub(super) fn lost(why: &str) -> Error {
-    Error::position_lost(format!("open the tail of a memory source: {why}"))
+    Error::position_lost(format!("cannot open the tail of a memory source: {why}"))
 }

@@ -22,8 +22,8 @@ impl World {
 
     fn table_index(&self, name: &str) -> Result<u16> {
         let index = self.tables.iter().position(|table| table.name == name);
-        let index = index.ok_or_else(|| Error::corrupt(format!("read a memory store: it has no table {name:?}")))?;
-        Ok(u16::try_from(index).expect("a world has few tables"))
+        let index = index.ok_or_else(|| Error::corrupt(format!("cannot read a memory store: no table {name:?}")))?;
+        Ok(u16::try_from(index).expect("a table index must fit a u16"))
     }
 }
 
@@ -129,7 +129,7 @@ impl Store for Reader {
     fn visible(&self) -> Fut<'_, ()> {
         Box::pin(async move {
             let logged = self.world.lock().data.transactions;
-            self.world.seen(logged).await;
+            self.world.wait_until_visible(logged).await;
             Ok(())
         })
     }

@@ -56,7 +56,7 @@ impl MemoryTail {
     /// broke, or if the source no longer has the next changes.
     fn ready(&self, state: &State) -> Result<Option<usize>> {
         if state.connection != self.connection {
-            return Err(Error::transient("follow a memory source: the connection was lost"));
+            return Err(Error::transient("cannot follow a memory source: the connection was lost"));
         }
         let shards = &state.data.shards;
         let listed = |partition: &PartitionId| shards.iter().any(|shard| shard.id == *partition);
@@ -133,14 +133,11 @@ impl Tail for MemoryTail {
             loop {
                 poll_fn(|cx| {
                     let mut state = self.world.lock();
-                    match self.ready(&state) {
-                        Ok(None) => {
-                            state.faults.wait(cx);
-                            Poll::Pending
-                        }
-                        Ok(Some(_)) => Poll::Ready(Ok(())),
-                        Err(error) => Poll::Ready(Err(error)),
-                    }
+                    let Some(ready) = self.ready(&state).transpose() else {
+                        state.faults.wait(cx);
+                        return Poll::Pending;
+                    };
+                    Poll::Ready(ready)
                 })
                 .await?;
                 let mut batch = self.pool.take().await;

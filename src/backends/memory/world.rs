@@ -143,7 +143,7 @@ pub(super) fn transaction(position: &Position) -> Result<u64> {
         Some(text) => std::str::from_utf8(text)
             .ok()
             .and_then(|text| u64::from_str_radix(text, 16).ok())
-            .ok_or_else(|| Error::corrupt(format!("read position {position} of a memory source: it is not a number"))),
+            .ok_or_else(|| Error::corrupt(format!("cannot read memory position {position}: it is not a number"))),
     }
 }
 
@@ -158,18 +158,16 @@ impl World {
         assert!((1..=64).contains(&shards) && !tables.is_empty(), "a world needs tables, and 1 to 64 shards");
         let tables = tables.iter().map(|name| Arc::new(Table { name: (*name).to_owned(), shape: vec![] })).collect();
         let data = Data { lineage: 1, ..Data::default() };
-        let state = State { data, lineages: 1, batch_bytes: usize::MAX, ..State::default() };
-        let world = Self { state: Arc::new(Mutex::new(state)), tables };
-        let mut state = world.lock();
+        let mut state = State { data, lineages: 1, batch_bytes: usize::MAX, ..State::default() };
         for i in 0..u16::from(shards) {
             let edge = |i: u16| i * 256 / u16::from(shards);
             state.data.open(vec![], edge(i) as u8, (edge(i + 1) - 1) as u8);
         }
-        drop(state);
-        world
+        Self { state: Arc::new(Mutex::new(state)), tables }
     }
 
-    /// Sets whether readers lag behind the log. If they do, they see a transaction only after [`World::settle`].
+    /// Sets whether the world's stores lag behind its log. If they do, they show a transaction only after
+    /// [`World::settle`].
     #[must_use]
     pub fn with_lagging_readers(self, lagging: bool) -> Self {
         self.lock().lagging = lagging;
@@ -239,7 +237,7 @@ impl World {
         let count = state.data.shards.iter().filter(|shard| shard.can_split()).count();
         let Some(pick) = pick.checked_rem(count) else { return false };
         let mut wide = state.data.shards.iter_mut().filter(|shard| shard.can_split());
-        let shard = wide.nth(pick).expect("the pick is below the count");
+        let shard = wide.nth(pick).expect("the picked shard must exist");
         shard.closed = true;
         let (parent, low, high) = (shard.id.clone(), shard.low, shard.high);
         let middle = low + (high - low) / 2;
@@ -372,7 +370,6 @@ pub(super) fn at(versions: &[Version], transaction: u64) -> Option<&Arc<[u8]>> {
 }
 
 impl Shard {
-    /// Returns whether the shard can be split.
     fn can_split(&self) -> bool {
         !self.closed && self.low < self.high
     }

@@ -29,7 +29,7 @@ pub(super) struct Sent {
     /// Whether the commit was sent again without the changes that were staged for its first attempt.
     pub(super) lacks_stage: bool,
     /// The highest commit number that the engine had passed to the writer when this commit was sent.
-    pub(super) given: u64,
+    pub(super) highest_sent: u64,
     ticket: u64,
     call: Call,
 }
@@ -66,7 +66,8 @@ impl State {
         connection.lost = true;
         connection.staged.clear();
         for sent in connection.sent.drain(..) {
-            connection.answers.push((sent.ticket, Err(Error::transient("commit to a memory sink: no answer came"))));
+            let error = Error::transient("cannot commit to a memory sink: no answer came");
+            connection.answers.push((sent.ticket, Err(error)));
         }
         self.faults.changed();
     }
@@ -85,11 +86,11 @@ impl State {
                     self.lose(id);
                 }
                 Outcome::AnswerLost => {
-                    let behind = self.connections.get(&id).map(|c| c.sent.clone()).unwrap_or_default();
+                    let unanswered = self.connections.get(&id).map(|c| c.sent.clone()).unwrap_or_default();
                     let fine = |sent: &Sent| !matches!(sent.call.outcome, Outcome::Reject | Outcome::Late);
                     // After the first commit that fails, the later ones cannot be applied either: each needs its
                     // predecessor.
-                    behind.iter().take_while(|sent| fine(sent)).all(|sent| self.land(sent, false).is_ok());
+                    unanswered.iter().take_while(|sent| fine(sent)).all(|sent| self.land(sent, false).is_ok());
                     self.lose(id);
                 }
                 Outcome::Go | Outcome::Slow(_) | Outcome::Hold => {
@@ -119,15 +120,15 @@ pub(super) struct MemoryWriter {
     /// The number of the last commit that had staged changes.
     with_stage: Option<u64>,
     /// The highest commit number that the engine has passed to this writer.
-    given: u64,
+    highest_sent: u64,
 }
 
 impl MemoryWriter {
     pub(super) fn new(sink: MemorySink, claim: &Claim, taken: &LaneRecord) -> Self {
         let connection = sink.lock().connect();
         let (stream, lane) = (claim.stream.clone(), claim.lane);
-        let (epoch, given) = (taken.epoch, taken.number);
-        Self { sink, stream, lane, epoch, connection, staged: false, with_stage: None, given }
+        let (epoch, highest_sent) = (taken.epoch, taken.number);
+        Self { sink, stream, lane, epoch, connection, staged: false, with_stage: None, highest_sent }
     }
 
     /// Opens a new connection if the last one broke. Fails if staged changes were lost with it.
@@ -140,7 +141,7 @@ impl MemoryWriter {
         if std::mem::take(&mut self.staged) {
             return Err(Error::new(
                 Fault::StageLost,
-                "write to a memory sink: the staged changes were lost with the connection",
+                "cannot write to a memory sink: the staged changes were lost with the connection",
             ));
         }
         Ok(())
@@ -190,15 +191,16 @@ impl Writer for MemoryWriter {
         if std::mem::take(&mut self.staged) {
             self.with_stage = Some(number);
         }
-        self.given = self.given.max(number);
-        let (stream, lane, epoch, given) = (self.stream.clone(), self.lane, self.epoch, self.given);
-        connection.sent.push_back(Sent { stream, lane, epoch, commit, staged, lacks_stage, given, ticket, call });
+        self.highest_sent = self.highest_sent.max(number);
+        let (stream, lane, epoch, highest_sent) = (self.stream.clone(), self.lane, self.epoch, self.highest_sent);
+        let sent = Sent { stream, lane, epoch, commit, staged, lacks_stage, highest_sent, ticket, call };
+        connection.sent.push_back(sent);
         drop(state);
         Box::pin(poll_fn(move |cx| {
             let mut state = sink.lock();
             state.pump(id, cx);
             let Some(connection) = state.connections.get_mut(&id) else {
-                return Poll::Ready(Err(Error::transient("commit to a memory sink: the writer was dropped")));
+                return Poll::Ready(Err(Error::transient("cannot commit to a memory sink: the writer was dropped")));
             };
             let answers = &mut connection.answers;
             if let Some(index) = answers.iter().position(|(answered, _)| *answered == ticket) {

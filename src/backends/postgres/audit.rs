@@ -14,10 +14,10 @@ use crate::convert::{Events, LeftOut};
 use crate::error::{Error, Result};
 use crate::model::{Event, Micros, Row, Table};
 
-/// The table of events.
+/// The name of the table in which Teleport stores audit events.
 pub const EVENTS: &str = "public.events";
-/// The table in which Teleport records the version of [`EVENTS`]. Without it, Teleport tries to create [`EVENTS`]
-/// again, and does not start.
+/// The table in which Teleport records the schema version of [`EVENTS`]. Without this table, Teleport tries to create
+/// [`EVENTS`] a second time, and fails to start.
 pub const VERSIONS: &str = "public.audit_version";
 
 /// Teleport's UUID namespace for hashing a session id that is not itself a UUID.
@@ -38,18 +38,8 @@ const COLUMNS: [(&str, u32, &str, &str); 6] = [
 /// Returns the definition of table `events` as Teleport creates it in schema version 1.
 pub fn shape() -> Shape {
     let columns = (1..).zip(COLUMNS).map(|(number, (name, type_oid, type_name, output))| Column {
-        name: name.into(),
-        number,
-        type_oid,
-        typmod: -1,
-        type_name: type_name.into(),
-        not_null: true,
         default: (name == "creation_time").then(|| "now()".into()),
-        binary: true,
-        sendable: true,
-        output: format!("pg_catalog.{output}"),
-        base_oid: type_oid,
-        ..Column::default()
+        ..Column::built_in(number, name, type_oid, type_name, output)
     });
     let index = |name: &str, rest: &str| Index {
         name: name.into(),
@@ -110,8 +100,8 @@ impl Events for AuditTable {
         match COLUMNS.iter().find(|(name, oid, ..)| !has(name, *oid)) {
             None => Ok(()),
             Some((name, _, type_name, _)) => Err(Error::config(format!(
-                "read audit events: table {EVENTS} has no column {name} of type {type_name}, so it is not Teleport's; \
-                 set `conn_string` to the database in `audit_events_uri`"
+                "cannot read audit events: table {EVENTS} has no column {name} of type {type_name}, so it is not \
+                 Teleport's audit table; set `conn_string` to the database in `audit_events_uri`"
             ))),
         }
     }
@@ -145,7 +135,7 @@ impl Events for AuditTable {
             is_valid.then(|| (at - EPOCH_MICROS).to_be_bytes()).ok_or(LeftOut::Malformed)
         };
         let (time, created) = (stored(event.time)?, stored(event.created)?);
-        // A text column cannot hold a zero byte. JSON writes it as an escape.
+        // A text column cannot hold a zero byte. Only `kind` can have one, because JSON escapes it in the event's data.
         if event.kind.contains('\0') {
             return Err(LeftOut::Malformed);
         }
@@ -155,7 +145,7 @@ impl Events for AuditTable {
         let values: [&[u8]; 6] =
             [&time, event.id.as_bytes(), event.kind.as_bytes(), session.as_bytes(), data.as_bytes(), &created];
         let (mut key, mut body) = (Vec::new(), Vec::new());
-        values[..2].iter().for_each(|value| rowcodec::push_key_column(&mut key, value));
+        values[..2].iter().for_each(|value| rowcodec::push_bytes(&mut key, value));
         rowcodec::begin(&mut body, values.len());
         values.iter().for_each(|value| rowcodec::push(&mut body, Value::Binary(value)));
         Ok((key, body))

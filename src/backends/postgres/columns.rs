@@ -75,7 +75,7 @@ impl Columns for PgColumns {
         }
         let shape = self.0.get(table)?;
         let columns = rowcodec::key_columns(&shape, key).zip(&shape.key);
-        // A key must not be null, or `infinity` and `-infinity` would be the same key.
+        // If JSON cannot hold a key's value, show its text. As null, `infinity` and `-infinity` would be the same key.
         let exact = |column: &Column, value| json(column, value, column.binary).unwrap_or_else(|| text(value));
         columns.map(|(value, index)| Ok(exact(&shape.columns[*index], value?))).collect()
     }

@@ -57,7 +57,7 @@ impl Codec for Postgresql {
         1_000
     }
 
-    fn holds(&self, revision: &[u8]) -> bool {
+    fn holds_revision(&self, revision: &[u8]) -> bool {
         revision.is_empty()
             || uuid::Uuid::try_parse_ascii(revision).is_ok_and(|uuid| {
                 let mut buffer = uuid::Uuid::encode_buffer();
@@ -85,14 +85,14 @@ pub(super) fn fill(shapes: &Shapes, older: Row<'_>, patch: Row<'_>, out: &mut Ve
     rowcodec::fill((&old, older.body), (&new, patch.body), out)
 }
 
-/// Copies the rows of any PostgreSQL tables unchanged. No row expires.
+/// The converter of the raw layout: copies the rows of any PostgreSQL table unchanged. No row expires.
 #[derive(Default)]
 pub(crate) struct Raw {
     shapes: Shapes,
 }
 
 impl Converter for Raw {
-    crate::without!(left_out, expires, identity_key, identity, heartbeats, heartbeat);
+    crate::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::AsIs)

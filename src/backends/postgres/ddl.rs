@@ -5,7 +5,7 @@
 //! are idempotent, so an interrupted run can start over. A partitioned table becomes an ordinary table, so a new
 //! partition at the source needs no change at the destination.
 //!
-//! A table that inherits from another one does so at the destination too, if its parent exists there.
+//! Inheritance between two tables is copied too, if the parent table exists at the destination.
 //!
 //! driftless does not copy foreign keys, triggers, rules, policies, owners, grants, comments, statistics objects,
 //! tablespaces, or the partitioning itself.
@@ -35,32 +35,26 @@ pub fn literal(text: &str) -> String {
 pub fn before_load(shape: &Shape) -> Result<Vec<String>> {
     if !shape.unsupported.is_empty() {
         return Err(Error::config(format!(
-            "create table {:?}: it needs {}, which driftless cannot create; create the table at the destination first",
+            "cannot create table {:?}: it needs {}, which driftless cannot create; create the table at the destination \
+             first",
             shape.full_name(),
             shape.unsupported.join(", ")
         )));
     }
-    let table = qualified(&shape.schema, &shape.name);
+    let table = shape.table_name();
     let mut statements = vec![create_schema(&shape.schema)];
     statements.extend(types(shape));
     for sequence in shape.sequences.iter().filter(|sequence| !sequence.identity) {
+        let (name, options) = (qualified(&sequence.schema, &sequence.name), sequence_options(sequence));
         statements.push(create_schema(&sequence.schema));
-        statements.push(format!(
-            "create sequence if not exists {} as {} {}",
-            qualified(&sequence.schema, &sequence.name),
-            sequence.type_name,
-            sequence_options(sequence)
-        ));
+        statements.push(format!("create sequence if not exists {name} as {} {options}", sequence.type_name));
     }
     statements.push(create_table(shape));
     for sequence in shape.sequences.iter().filter(|sequence| sequence.owned && !sequence.identity) {
-        statements.push(format!(
-            "alter sequence {} owned by {table}.{}",
-            qualified(&sequence.schema, &sequence.name),
-            quote(&sequence.column)
-        ));
+        let name = qualified(&sequence.schema, &sequence.name);
+        statements.push(format!("alter sequence {name} owned by {table}.{}", quote(&sequence.column)));
     }
-    for column in all_columns(shape) {
+    for column in columns_in_order(shape) {
         if let Some(storage) = &column.storage {
             statements.push(format!("alter table {table} alter column {} set storage {storage}", quote(&column.name)));
         }
@@ -80,38 +74,31 @@ pub fn types(shape: &Shape) -> impl Iterator<Item = String> {
 /// Run them after the rows are written, which is faster.
 pub fn after_load(shape: &Shape) -> Vec<String> {
     let table = qualified(&shape.schema, &shape.name);
+    let oid = format!("{}::pg_catalog.regclass", literal(&table));
     let mut statements = Vec::new();
     for constraint in &shape.constraints {
+        let name = literal(&constraint.name);
         statements.push(unless(
-            &format!(
-                "exists (select from pg_catalog.pg_constraint where conrelid = {}::pg_catalog.regclass and conname = {})",
-                literal(&table),
-                literal(&constraint.name)
-            ),
+            &format!("exists (select from pg_catalog.pg_constraint where conrelid = {oid} and conname = {name})"),
             &format!("alter table {table} add constraint {} {}", quote(&constraint.name), constraint.definition),
         ));
     }
     for index in &shape.indexes {
-        statements.push(unless(
-            &format!(
-                "exists (select from pg_catalog.pg_index where indrelid = {}::pg_catalog.regclass \
-                 and indexrelid = pg_catalog.to_regclass({}))",
-                literal(&table),
-                literal(&qualified(&shape.schema, &index.name))
-            ),
-            &index.definition,
-        ));
+        let name = literal(&qualified(&shape.schema, &index.name));
+        let exists = format!(
+            "exists (select from pg_catalog.pg_index where indrelid = {oid} \
+             and indexrelid = pg_catalog.to_regclass({name}))"
+        );
+        statements.push(unless(&exists, &index.definition));
     }
     for parent in &shape.parents {
         // The parent is missing if only the child is copied.
-        let (child, name) = (literal(&table), literal(parent));
-        statements.push(unless(
-            &format!(
-                "(pg_catalog.to_regclass({name}) is null or exists (select from pg_catalog.pg_inherits \
-                 where inhrelid = {child}::pg_catalog.regclass and inhparent = pg_catalog.to_regclass({name})))"
-            ),
-            &format!("alter table {table} inherit {parent}"),
-        ));
+        let name = literal(parent);
+        let is_done = format!(
+            "(pg_catalog.to_regclass({name}) is null or exists (select from pg_catalog.pg_inherits \
+             where inhrelid = {oid} and inhparent = pg_catalog.to_regclass({name})))"
+        );
+        statements.push(unless(&is_done, &format!("alter table {table} inherit {parent}")));
     }
     let identity = match (shape.identity, &shape.identity_index) {
         (Identity::Full, _) => Some("full".to_owned()),
@@ -124,13 +111,13 @@ pub fn after_load(shape: &Shape) -> Vec<String> {
 }
 
 /// Returns the statements that create Teleport's table `backend_version` and write schema version 2 into it. Teleport
-/// reads that version at its first start. Run them last: until this table exists, Teleport does not start on an
-/// existing `kv`.
+/// reads that version at its first start. Run them last: Teleport does not start while `kv` exists and
+/// `backend_version` does not.
 pub fn teleport_version(schema: &str) -> Vec<String> {
     version_table(&qualified(schema, "backend_version"), 2)
 }
 
-/// Returns the statements that create one of Teleport's tables of schema versions, and write `version` into it.
+/// Returns the statements that create `table`, in which Teleport records its schema version, and insert `version`.
 pub fn version_table(table: &str, version: u32) -> Vec<String> {
     vec![
         format!(
@@ -215,31 +202,22 @@ fn collate(collation: Option<&str>) -> String {
 }
 
 /// Returns all columns of a table, replicated and generated, in the order of the source.
-fn all_columns(shape: &Shape) -> Vec<&Column> {
-    let mut columns: Vec<_> =
-        shape.columns.iter().chain(shape.generated.iter().map(|generated| &generated.column)).collect();
+fn columns_in_order(shape: &Shape) -> Vec<&Column> {
+    let mut columns: Vec<_> = shape.all_columns().collect();
     columns.sort_by_key(|column| column.number);
     columns
 }
 
 fn create_table(shape: &Shape) -> String {
-    let columns: Vec<_> = all_columns(shape).into_iter().map(|column| column_definition(shape, column)).collect();
+    let columns: Vec<_> = columns_in_order(shape).into_iter().map(|column| column_definition(shape, column)).collect();
     let unlogged = if shape.unlogged { "unlogged " } else { "" };
-    let options = match shape.options.as_str() {
-        "" => String::new(),
-        options => format!(" with ({options})"),
-    };
-    format!(
-        "create {unlogged}table if not exists {} ({}){options}",
-        qualified(&shape.schema, &shape.name),
-        columns.join(", ")
-    )
+    let options = if shape.options.is_empty() { String::new() } else { format!(" with ({})", shape.options) };
+    format!("create {unlogged}table if not exists {} ({}){options}", shape.table_name(), columns.join(", "))
 }
 
 fn column_definition(shape: &Shape, column: &Column) -> String {
     let mut sql = format!("{} {}{}", quote(&column.name), column.type_name, collate(column.collation.as_deref()));
-    let generated = shape.generated.iter().find(|generated| generated.column.name == column.name);
-    match (generated, &column.default, column.identity) {
+    match (shape.generated_column(&column.name), &column.default, column.identity) {
         (Some(generated), Some(expression), _) => {
             let kind = if generated.is_virtual { "virtual" } else { "stored" };
             sql.push_str(&format!(" generated always as ({expression}) {kind}"));
@@ -263,15 +241,9 @@ fn column_definition(shape: &Shape, column: &Column) -> String {
 }
 
 fn sequence_options(sequence: &Sequence) -> String {
-    format!(
-        "start with {} increment by {} minvalue {} maxvalue {} cache {}{}",
-        sequence.start,
-        sequence.increment,
-        sequence.min,
-        sequence.max,
-        sequence.cache,
-        if sequence.cycle { " cycle" } else { "" }
-    )
+    let Sequence { start, increment, min, max, cache, .. } = sequence;
+    let cycle = if sequence.cycle { " cycle" } else { "" };
+    format!("start with {start} increment by {increment} minvalue {min} maxvalue {max} cache {cache}{cycle}")
 }
 
 #[cfg(test)]

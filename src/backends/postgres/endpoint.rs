@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::backends::endpoint::facts::Facts;
-use crate::backends::endpoint::{Endpoint, Extension, Side, Wanted, settings_of};
-use crate::backends::postgres::admin::{TableName, check, unseen};
+use crate::backends::endpoint::{Endpoint, Extension, PipelineOptions, Side, settings_of};
+use crate::backends::postgres::admin::{check, unseen};
 use crate::backends::postgres::catalog::{Need, Scope};
 use crate::backends::postgres::conn::conninfo::{ConnInfo, Host};
 use crate::backends::postgres::conn::translate;
@@ -18,35 +18,35 @@ use crate::sink::Sink;
 use crate::source::{Fut, Source};
 use crate::store::Store;
 
-fn options(settings: &Options, wanted: &Wanted<'_>) -> Options {
+fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     // Only `src` has the key `tables`. The sink creates and compares the same tables.
-    let source = settings_of::<Options>(wanted.source).or(settings.is_audit.then_some(settings));
+    let source = settings_of::<Options>(pipeline.source).or(settings.is_audit.then_some(settings));
     Options {
-        stream: wanted.name.to_owned(),
+        stream: pipeline.name.to_owned(),
         tables: source.map(|source| source.tables.clone()).unwrap_or_default(),
-        state_dir: wanted.state_dir.clone(),
-        memory: wanted.memory,
-        parallel: wanted.parallel,
-        manage_slot: wanted.manage.slot,
-        manage_publication: wanted.manage.publication,
-        max_retained: wanted.max_retained,
-        relieved: wanted.relayed,
-        has_siblings: wanted.source.slice().is_some_and(|slice| slice.count > 1),
+        state_dir: pipeline.state_dir.clone(),
+        memory: pipeline.memory,
+        parallel: pipeline.parallel,
+        manage_slot: pipeline.manage.slot,
+        manage_publication: pipeline.manage.publication,
+        max_retained: pipeline.max_retained,
+        is_relayed: pipeline.relayed,
+        has_siblings: pipeline.source.slice().is_some_and(|slice| slice.count > 1),
         ..settings.clone()
     }
 }
 
-pub(super) fn open(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-    let (options, endpoint) = (options(settings, wanted), parse_endpoint(settings, wanted, side)?);
+pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+    let (options, endpoint) = (options(settings, pipeline), parse_endpoint(settings, pipeline, side)?);
     let place = describe(endpoint.info());
-    if side == Side::Sink && settings_of(wanted.source).is_some_and(|source| is_same_database(source, settings)) {
+    if side == Side::Sink && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings)) {
         let what = format!("`src` and `dst` are the same database, {place}; choose another destination");
         return Err(Error::config(what));
     }
     // In the raw layout, the destination also reads the table definitions of the source.
     let raw_source =
-        settings_of::<Options>(wanted.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
-    let raw_source = raw_source.map(|source| parse_endpoint(source, wanted, Side::Source)).transpose()?;
+        settings_of::<Options>(pipeline.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
+    let raw_source = raw_source.map(|source| parse_endpoint(source, pipeline, Side::Source)).transpose()?;
     let (source, sink) = match side {
         Side::Source => (Some(Arc::new(PostgresSource::new(&options)?) as Arc<dyn Source>), None),
         Side::Sink => (None, Some(Arc::new(PgSink::new(&options)?) as Arc<dyn Sink>)),
@@ -76,21 +76,21 @@ fn store(
     })
 }
 
-/// Answers the requests of [`Extension`] for one PostgreSQL database.
+/// Implements the backend-specific operations ([`Extension`]) for one PostgreSQL database.
 struct Server {
     endpoint: postgres::Endpoint,
     options: Options,
     side: Side,
-    /// For a destination in the raw layout, the source of its tables. Otherwise `None`.
+    /// The source database, if this side is a destination in the raw layout. Otherwise `None`.
     raw_source: Option<postgres::Endpoint>,
 }
 
 impl Extension for Server {
     fn identity(&self) -> Fut<'_, Option<String>> {
-        Box::pin(self.ask_identity())
+        Box::pin(self.read_identity())
     }
 
-    fn is_there(&self, make: bool) -> Fut<'_, bool> {
+    fn has_database(&self, make: bool) -> Fut<'_, bool> {
         Box::pin(async move {
             let layout = self.options.database_layout();
             match (self.side, make) {
@@ -145,13 +145,13 @@ impl Extension for Server {
             let client = self.endpoint.session(&Session::ADMIN).await?;
             let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
             let clock_ahead = Some(clock);
-            // The encoding, and objects such as triggers, matter only in the raw layout. Teleport's items are bytes,
-            // and driftless creates its whole schema.
-            // Audit events from another backend have no tables to compare.
+            // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
+            // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
+            // compare.
             if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.raw_source.is_none()) {
                 return Ok(Facts { clock_ahead, ..Facts::default() });
             }
-            let name = |table: &Arc<Table>| Shape::of(table).map(|shape| TableName::new(&*shape.schema, &*shape.name));
+            let name = |table: &Arc<Table>| Shape::of(table).map(|shape| shape.table_name());
             let tables = tables.iter().filter(|table| !table.is_pseudo()).map(name).collect::<Result<Vec<_>>>()?;
             let objects = admin::facts::objects(&client, &tables).await?;
             Ok(Facts { clock_ahead, encoding: Some(encoding), objects, expiry: None })
@@ -181,11 +181,11 @@ impl Extension for Server {
 impl Server {
     /// Returns the database's identity: the server's system identifier and the database's object id. `None` if the role
     /// may not read them.
-    async fn ask_identity(&self) -> Result<Option<String>> {
-        const WHO: &str = "select c.system_identifier::text || '/' || d.oid::text \
+    async fn read_identity(&self) -> Result<Option<String>> {
+        const SQL: &str = "select c.system_identifier::text || '/' || d.oid::text \
              from pg_catalog.pg_control_system() c, pg_catalog.pg_database d where d.datname = pg_catalog.current_database()";
         let client = self.endpoint.borrow().await?;
-        let answer = match client.query_one(WHO, &[]).await {
+        let answer = match client.query_one(SQL, &[]).await {
             Ok(answer) => Some(answer),
             // Some services do not let every role read the identifier. Then the identity is unknown, which is not a
             // failure.
@@ -201,21 +201,20 @@ impl Server {
     async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
         let client = self.endpoint.session(&Session::ADMIN).await?;
         let (slot, publication) = (self.options.slot(), self.options.publication());
-        let said = |what: &str, was_there: bool| {
-            let said = if was_there { format!("{what} is removed") } else { format!("there is no {what}") };
-            Finding::new(Level::Note, said, "")
+        let outcome = |what: &str, existed: bool| {
+            Finding::note(if existed { format!("{what} is removed") } else { format!("there is no {what}") })
         };
         let unmanaged = |level, what: &str, statement: String| {
             Finding::new(level, format!("`manage` does not let driftless remove {what}; remove it yourself"), statement)
         };
         let what = format!("replication slot {slot}");
         let first = if self.options.manage_slot {
-            said(&what, admin::slot::drop(&client, &slot).await?)
+            outcome(&what, admin::slot::drop(&client, &slot).await?)
         } else if admin::slot::inspect(&client, &slot).await?.is_some() {
             // This is an error, because a slot that remains keeps the server from removing WAL.
             unmanaged(Level::Error, &what, format!("select pg_drop_replication_slot('{slot}')"))
         } else {
-            said(&what, false)
+            outcome(&what, false)
         };
         let what = format!("publication {publication}");
         let statement = format!("drop publication {}", postgres::ddl::quote(&publication));
@@ -225,12 +224,12 @@ impl Server {
                 Err(error) if error.fault() == Fault::Refused => {
                     Finding::new(Level::Note, error.to_string(), statement)
                 }
-                dropped => said(&what, dropped?),
+                dropped => outcome(&what, dropped?),
             }
         } else if admin::publication::inspect(&client, &publication).await?.is_some() {
             unmanaged(Level::Note, &what, statement)
         } else {
-            said(&what, false)
+            outcome(&what, false)
         };
         Ok(vec![first, second])
     }
@@ -244,9 +243,9 @@ fn is_same_database(one: &Options, other: &Options) -> bool {
     shared && one.dbname == other.dbname
 }
 
-fn parse_endpoint(settings: &Options, wanted: &Wanted<'_>, side: Side) -> Result<postgres::Endpoint> {
-    let endpoint = postgres::Endpoint::new(&options(settings, wanted));
-    endpoint.map_err(|error| error.during(format!("read `conn_string` of `{side}`")))
+fn parse_endpoint(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<postgres::Endpoint> {
+    let endpoint = postgres::Endpoint::new(&options(settings, pipeline));
+    endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))
 }
 
 fn describe(info: &ConnInfo) -> String {

@@ -45,7 +45,7 @@ pub fn of(shape: &Shape) -> String {
             short_hash(&column.name) + &short_hash(&format!("{}.{}", column.type_oid, column.typmod)) + kept;
     }
     let altered = shape.columns.iter().map(|column| column.altered);
-    let altered = altered.reduce(|newest, one| if is_later(newest, one) { one } else { newest }).unwrap_or_default();
+    let altered = altered.reduce(|newest, one| if precedes(newest, one) { one } else { newest }).unwrap_or_default();
     let enums = shape.types.iter().filter_map(|one| match &one.kind {
         UserTypeKind::Enum(labels) => {
             let labels: Vec<String> = labels.iter().map(|label| short_hash(label)).collect();
@@ -65,14 +65,14 @@ fn short_hash(name: &str) -> String {
     format!("{:04x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()).as_fields().1)
 }
 
-/// Whether transaction `one` is later than transaction `other`. Transaction numbers wrap around after 2^32.
-fn is_later(other: u32, one: u32) -> bool {
-    (1..1 << 31).contains(&one.wrapping_sub(other))
+/// Whether transaction `first` is older than transaction `second`. Transaction numbers wrap around after 2^32.
+fn precedes(first: u32, second: u32) -> bool {
+    (1..1 << 31).contains(&second.wrapping_sub(first))
 }
 
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
-/// [`crate::store::Stamp::goes_on`].
-pub fn goes_on(before: &str, now: &str) -> bool {
+/// [`crate::store::Stamp::is_continuous`].
+pub fn is_gapless(before: &str, now: &str) -> bool {
     let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (part(before, letter), part(now, letter)) {
         (Some(before), Some(now)) => differs(before, now),
         _ => false,
@@ -99,8 +99,8 @@ enum Rewrite {
     None,
     /// `VACUUM FULL`, `CLUSTER` or `TRUNCATE`, which keep the TOAST table.
     Keep,
-    /// `ALTER TABLE` or `pg_repack`, which create a new TOAST table. For a table without a TOAST table, it may also be
-    /// a statement of [`Rewrite::Keep`].
+    /// `ALTER TABLE` or `pg_repack`, which create a new TOAST table. If a table has no TOAST table, driftless cannot
+    /// tell the statements apart, and every rewrite counts as this kind.
     Alter,
 }
 
@@ -120,11 +120,11 @@ impl Rewrite {
 }
 
 fn is_newer(before: &str, now: &str) -> bool {
-    is_later(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
+    precedes(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
 }
 
-/// Parses part `c` into the name, type and `+` flag of each column, indexed by `attnum`. The flag means that rows older
-/// than the column take their value from the catalog.
+/// Parses a fingerprint's part `c` into the name, type and `+` flag of each column, indexed by `attnum`. The flag means
+/// that the catalog holds the column's value for rows that existed before the column was added.
 fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     fn column(text: &str) -> (&str, &str, bool) {
         let (name, rest) = text.split_at_checked(4).unwrap_or((text, ""));
@@ -146,7 +146,8 @@ fn has_changed_type(before: &str, now: &str) -> bool {
     columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
 }
 
-/// Whether a rewrite of the table may have filled a column in existing rows: the column is new, or has lost its `+`.
+/// Whether a rewrite of the table may have filled a column in existing rows. That is so if the catalog holds no value
+/// of the column for older rows (no `+` flag), and the column is new or had that flag before.
 fn has_backfilled_column(before: &str, now: &str) -> bool {
     let before = columns(before);
     let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);
@@ -236,13 +237,13 @@ mod tests {
             ("labels swapped", with_labels(&["x", "y"]), with_labels(&["y", "x"]), true),
         ] {
             let (before, now) = (of(&before), of(&now));
-            assert_eq!(goes_on(&before, &now), !is_gap, "{what}: {before} and {now}");
-            assert!(goes_on("", &now) && goes_on(&before, ""), "{what}: another release wrote no fingerprint");
+            assert_eq!(is_gapless(&before, &now), !is_gap, "{what}: {before} and {now}");
+            assert!(is_gapless("", &now) && is_gapless(&before, ""), "{what}: another release wrote no fingerprint");
         }
     }
 
     #[test]
     fn transaction_numbers_wrap_around() {
-        assert!(is_later(u32::MAX - 1, 5) && !is_later(5, u32::MAX - 1) && !is_later(5, 5));
+        assert!(precedes(u32::MAX - 1, 5) && !precedes(5, u32::MAX - 1) && !precedes(5, 5));
     }
 }

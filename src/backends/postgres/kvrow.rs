@@ -7,8 +7,8 @@
 //!
 //! **Revisions.** The column can hold only a UUID. A blank revision is the nil UUID, in both directions. A canonical
 //! UUID is kept. Any other revision (etcd's numbers) becomes the version 5 UUID of its bytes in a fixed namespace.
-//! So equal revisions stay equal and different ones stay different, at every run and on every machine. Nothing else
-//! about a revision matters.
+//! So equal revisions stay equal and different ones stay different, at every run and on every machine. Teleport
+//! compares revisions only for equality.
 
 use std::borrow::Cow;
 
@@ -51,17 +51,8 @@ pub fn shape(schema: &str) -> Shape {
         ("revision", UUID, "uuid", "uuid_out", true),
     ];
     let columns = (1..).zip(columns).map(|(number, (name, type_oid, type_name, output, not_null))| Column {
-        name: name.into(),
-        number,
-        type_oid,
-        typmod: -1,
-        type_name: type_name.into(),
         not_null,
-        binary: true,
-        sendable: true,
-        output: format!("pg_catalog.{output}"),
-        base_oid: type_oid,
-        ..Column::default()
+        ..Column::built_in(number, name, type_oid, type_name, output)
     });
     Shape {
         schema: schema.into(),
@@ -93,13 +84,8 @@ impl Kv {
     /// Config if the table is not Teleport's: a column is missing or has another type, or there are more columns.
     pub fn of(shape: &Shape) -> Result<Self> {
         let find = |name: &str, oid: u32| {
-            shape.columns.iter().position(|column| column.name == name && column.type_oid == oid).ok_or_else(|| {
-                Error::config(format!(
-                    "read table {:?}: it has no column {name} of the type that Teleport uses, so it is not a Teleport \
-                     backend of schema version 2; for other tables use layout: raw",
-                    shape.full_name()
-                ))
-            })
+            let index = shape.columns.iter().position(|column| column.name == name && column.type_oid == oid);
+            index.ok_or_else(|| not_teleports(shape, &format!("column {name} is missing or has another type")))
         };
         let kv = Self {
             key: find("key", BYTEA)?,
@@ -109,11 +95,7 @@ impl Kv {
         };
         match shape.columns.len() {
             4 => Ok(kv),
-            count => Err(Error::config(format!(
-                "read table {:?}: it has {count} columns where Teleport's schema version 2 has 4; for other tables use \
-                 layout: raw",
-                shape.full_name()
-            ))),
+            count => Err(not_teleports(shape, &format!("it has {count} columns instead of 4"))),
         }
     }
 
@@ -226,6 +208,14 @@ impl Kv {
     }
 }
 
+/// Returns the error for a table that differs from Teleport's `kv`.
+pub(super) fn not_teleports(shape: &Shape, why: &str) -> Error {
+    Error::config(format!(
+        "cannot read table {:?} as a Teleport backend of schema version 2: {why}; for other tables use layout: raw",
+        shape.full_name()
+    ))
+}
+
 /// Reads the columns of the row `body`, in the order of the table.
 fn columns_of(body: &[u8]) -> Result<[Value<'_>; 4]> {
     let mut columns = [Value::Null; 4];
@@ -236,15 +226,14 @@ fn columns_of(body: &[u8]) -> Result<[Value<'_>; 4]> {
 }
 
 fn broken(what: &str) -> Error {
-    Error::corrupt(format!("read a row of kv: {what}"))
+    Error::corrupt(format!("cannot read a row of kv: {what}"))
 }
 
 fn bytea(value: Value<'_>) -> Result<Cow<'_, [u8]>> {
     match value {
         Value::Binary(bytes) => Ok(Cow::Borrowed(bytes)),
         Value::Text(text) => {
-            let hex = text.strip_prefix(b"\\x").ok_or_else(|| broken("a bytea is not in hexadecimal"))?;
-            unhex(hex).map(Cow::Owned).ok_or_else(|| broken("a bytea is not in hexadecimal"))
+            text.strip_prefix(b"\\x").and_then(unhex).map(Cow::Owned).ok_or_else(|| broken("a bytea is not in hex"))
         }
         Value::Null | Value::Unchanged => Err(broken("key or value is missing")),
     }
@@ -258,7 +247,7 @@ fn hex(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Converts hexadecimal digits to bytes. `None` if `hex` is not an even number of digits.
-pub(super) fn unhex(hex: &[u8]) -> Option<Vec<u8>> {
+fn unhex(hex: &[u8]) -> Option<Vec<u8>> {
     let digit = |d: u8| char::from(d).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let (pairs, rest) = hex.as_chunks::<2>();
     if !rest.is_empty() {

@@ -35,7 +35,7 @@ impl fmt::Display for TableName {
     }
 }
 
-/// Parses the output of [`text`]. The error has no message: the caller adds one.
+/// Parses the output of [`text`]. The error is `()`, so the caller must write the message.
 impl FromStr for TableName {
     type Err = ();
 

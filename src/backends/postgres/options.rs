@@ -36,8 +36,8 @@ pub struct Options {
     pub conn_string: String,
     /// Connection string of the change feed, if the feed has its own (Teleport's `change_feed_conn_string`).
     pub change_feed_conn_string: Option<String>,
-    /// The same connection strings, with their `${file:…}` references. driftless reads these files again, because a
-    /// password may change while a stream runs.
+    /// `conn_string` and `change_feed_conn_string`, with their `${file:…}` references. driftless reads these files
+    /// again, because a password may change while a stream runs.
     pub secrets: Vec<Secret>,
     /// How connections authenticate.
     pub auth_mode: AuthMode,
@@ -45,11 +45,12 @@ pub struct Options {
     pub layout: Layout,
     /// Whether the database holds Teleport's audit events. Then `layout` is raw, and `tables` names Teleport's tables.
     pub is_audit: bool,
-    /// Whether other streams write other keys of the same tables, see [`crate::model::Slice`].
+    /// Whether other pipelines write to the same tables, each with its own share of the keys. See
+    /// [`crate::model::Slice`].
     pub has_siblings: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
-    /// Name of the stream. The names of slot and publication are derived from it.
+    /// Name of the pipeline. The names of the slot and the publication are derived from it.
     pub stream: String,
     /// Directory for local state.
     pub state_dir: PathBuf,
@@ -61,11 +62,11 @@ pub struct Options {
     pub manage_slot: bool,
     /// Whether driftless may create and alter the publication.
     pub manage_publication: bool,
-    /// Limit for WAL that the source keeps for driftless, in bytes.
+    /// The most WAL that the replication slot may retain at the source, in bytes.
     pub max_retained: u64,
     /// Whether a local journal buffers changes for a slow sink. If so, the slot may retain up to twice `max_retained`,
     /// as long as the journal makes progress.
-    pub relieved: bool,
+    pub is_relayed: bool,
 }
 
 impl Options {
@@ -87,19 +88,14 @@ impl Options {
             manage_slot: true,
             manage_publication: true,
             max_retained: 20 << 30,
-            relieved: false,
+            is_relayed: false,
         }
     }
 
-    /// Returns the layout that decides how driftless creates a missing database. An audit database counts as Teleport
-    /// layout, because Teleport creates both alike.
+    /// Returns the layout to use for creating a missing database. An audit database gets the Teleport layout, because
+    /// Teleport creates its audit database and its backend database with the same settings.
     pub fn database_layout(&self) -> Layout {
         if self.is_audit { Layout::Teleport } else { self.layout }
-    }
-
-    /// Returns the connection string of the change feed: its own, or else `conn_string`.
-    pub fn feed_conn_string(&self) -> &str {
-        self.change_feed_conn_string.as_deref().unwrap_or(&self.conn_string)
     }
 
     /// Returns the name of this stream's replication slot: `driftless_<name>`. If PostgreSQL does not accept that name,

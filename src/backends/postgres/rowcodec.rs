@@ -1,5 +1,5 @@
-//! Encodes and decodes bodies and raw keys. A body is a row as the replication stream sends it; its columns are read in
-//! place.
+//! Encodes and decodes bodies and raw keys. A body is a row as the replication stream sends it. Reading its columns
+//! copies nothing.
 //!
 //! A body is the `TupleData` of pgoutput: the number of columns (u16), then a tag for each column. The tags are `n`
 //! null, `u` unchanged, `t` text and `b` binary. After `t` and `b` follow a length (u32) and that many bytes. All
@@ -39,7 +39,7 @@ impl<'a> Value<'a> {
 }
 
 fn broken(what: &str) -> Error {
-    Error::corrupt(format!("read a row: {what}"))
+    Error::corrupt(format!("cannot read a row: {what}"))
 }
 
 /// Iterates over the columns of a body, in order. Ends after the first error.
@@ -103,7 +103,7 @@ impl<'a> Iterator for Columns<'a> {
 
 impl ExactSizeIterator for Columns<'_> {}
 
-/// Takes a length and that many bytes from the start of `rest`. Returns the bytes.
+/// Removes a length, and then that many bytes, from the start of `rest`. Returns these bytes.
 fn take<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     let (len, tail) = rest.split_first_chunk().ok_or_else(|| broken("it ends within a length"))?;
     let (bytes, tail) =
@@ -134,7 +134,8 @@ pub fn push(out: &mut Vec<u8>, value: Value<'_>) {
     }
 }
 
-fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+/// Appends the length of `bytes`, and then `bytes`, to `out`. This is one column of a raw key, or a value in a body.
+pub fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     let len = u32::try_from(bytes.len()).expect("a PostgreSQL value must be smaller than 1 GiB");
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(bytes);
@@ -150,13 +151,13 @@ pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
     // Nearly all keys have their columns in table order, which takes one pass over the body. Other keys take one pass
     // per key column.
     if shape.key.is_sorted() {
-        let mut wanted = shape.key.iter().copied().peekable();
+        let mut key_indexes = shape.key.iter().copied().peekable();
         for (index, value) in columns.enumerate() {
             let value = value?;
-            while wanted.next_if_eq(&index).is_some() {
+            while key_indexes.next_if_eq(&index).is_some() {
                 push_key(shape, value, out)?;
             }
-            if wanted.peek().is_none() {
+            if key_indexes.peek().is_none() {
                 break;
             }
         }
@@ -170,20 +171,14 @@ pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
 }
 
 fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
-    let bytes = value
-        .bytes()
-        .ok_or_else(|| broken(&format!("a key column is {}", if value == Value::Null { "null" } else { "missing" })))?;
+    let why = if value == Value::Null { "a key column is null" } else { "a key column is missing" };
+    let bytes = value.bytes().ok_or_else(|| broken(why))?;
     if shape.flat_key {
         out.extend_from_slice(bytes);
     } else {
         push_bytes(out, bytes);
     }
     Ok(())
-}
-
-/// Appends one column to the raw key in `out`: the length of `bytes`, then `bytes`.
-pub fn push_key_column(out: &mut Vec<u8>, bytes: &[u8]) {
-    push_bytes(out, bytes);
 }
 
 /// Iterates over the columns of the raw key `key`, in key order.
@@ -207,8 +202,8 @@ pub fn key_columns<'a>(shape: &Shape, key: &'a [u8]) -> impl Iterator<Item = Res
     })
 }
 
-/// Appends `patch` to `out`, taking its omitted values from the row `older`. Returns whether the result has all values.
-/// If the shapes differ, columns are matched by name.
+/// Fills the omitted values of the row `patch` from the row `older`, and appends the result to `out`. Returns whether
+/// the result has all values. If the shapes differ, columns are matched by name.
 ///
 /// # Errors
 /// Corrupt if `older` or `patch` is not a body of its shape.

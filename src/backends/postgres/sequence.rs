@@ -2,8 +2,8 @@
 //!
 //! driftless streams, copies and compares them like rows: the key is the sequence's name, the body its last value. A
 //! destination is correct if its sequence is at the source's value or beyond it. So a row of the destination also has
-//! the increment, which tells whether the sequence counts up or down. If the destination lacks a sequence, its row
-//! there has an empty body and counts as correct.
+//! the increment, which tells whether the sequence counts up or down. If the destination lacks a sequence, the
+//! destination's row has an empty body and counts as correct.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ impl SequenceState {
 
 /// Reads the state of the sequences `names` in one statement. Leaves out sequences that do not exist or that the role
 /// may not read.
-pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
+pub async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
     const SQL: &str = "select s, t, pg_catalog.pg_sequence_last_value(o), i from (
           select u.s, u.t, c.oid::pg_catalog.regclass as o, q.seqincrement as i
           from unnest($1::text[], $2::text[]) u(s, t) join pg_catalog.pg_namespace n on n.nspname = u.s
@@ -55,7 +55,7 @@ pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<Sequen
     let read = async {
         let rows = client.query_typed(SQL, &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)]).await?;
         let one = |row: &tokio_postgres::Row| {
-            let name = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
+            let name = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
             Ok(SequenceState { name, last: row.try_get(2)?, increment: row.try_get(3)? })
         };
         rows.iter().map(one).collect::<Result<_, tokio_postgres::Error>>()
@@ -63,8 +63,8 @@ pub async fn standing(client: &Client, names: &[TableName]) -> Result<Vec<Sequen
     read.await.map_err(|error| translate(&error, "read the values of sequences"))
 }
 
-/// Whether the destination's sequence has reached or passed the source's value. `source` and `sink` are row bodies.
-/// True if the destination lacks the sequence.
+/// Whether the destination's sequence has reached or passed the source's value. Also true if the destination lacks the
+/// sequence. `source` and `sink` are the bodies of the sequence's row on each side.
 ///
 /// # Errors
 /// Corrupt if a body is invalid.
@@ -81,7 +81,7 @@ pub fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
         Some((number(std::str::from_utf8(source).ok()?)?, number(last)?, number(increment)?))
     };
     let (source, sink, increment) =
-        read().ok_or_else(|| Error::corrupt("compare sequences: a value is not a number"))?;
+        read().ok_or_else(|| Error::corrupt("cannot compare sequences: a value is not a number"))?;
     Ok(if increment < 0 { sink <= source } else { sink >= source })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 use crate::backends::postgres::columns::PgColumns;
 use crate::backends::postgres::conn::text;
 use crate::backends::postgres::{AuthMode, BACKEND, Options, audit, endpoint};
@@ -68,12 +68,13 @@ impl Settings for Options {
         settings_of(other) == Some(self)
     }
 
-    fn same_place(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         (self.conn_string == settings_of::<Self>(other)?.conn_string).then_some("database")
     }
 
     /// A PostgreSQL source needs a single lane, because `TRUNCATE` changes all rows at once. Also, an update may change
-    /// a row's key and omit large values. The sink reads them from the old row, which another lane might write.
+    /// a row's key and omit its large values. The sink then reads these values from the row with the old key, which
+    /// could belong to another lane.
     fn traits(&self) -> SourceTraits {
         let one_lane = Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
         let extent = self.tables.iter().map(|table| format!("table {table:?}")).collect();
@@ -87,19 +88,19 @@ impl Settings for Options {
         texts.chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into()))).collect()
     }
 
-    fn open(&self, wanted: &Wanted<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, wanted, side)
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, pipeline, side)
     }
 }
 
 /// Returns the name of a mode as written in `auth_mode`; `None` for the default.
-fn mode_name(wanted: AuthMode) -> Option<&'static str> {
-    AUTH_MODES.iter().find(|(name, mode)| *mode == wanted && !name.is_empty()).map(|(name, _)| *name)
+fn mode_name(auth_mode: AuthMode) -> Option<&'static str> {
+    AUTH_MODES.iter().find(|(name, mode)| *mode == auth_mode && !name.is_empty()).map(|(name, _)| *name)
 }
 
 fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
     if keys.texts("tables")?.is_some_and(|tables| !tables.is_empty()) {
-        return Err(keys.wrong("tables", "works only with `layout: raw`; `layout: audit` knows Teleport's tables"));
+        return Err(keys.wrong("tables", "works only with `layout: raw`; `layout: audit` has fixed tables"));
     }
     Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use super::name::{self, quoted};
+use super::name::{self, TableName, quoted};
 use crate::error::{Error, Result};
 use crate::model::Table;
 
@@ -29,14 +29,14 @@ pub struct Shape {
     pub name: String,
     /// The table's object id at the server from which the shape was read; 0 if unknown.
     pub oid: u32,
-    /// Whether bodies and keys are in binary form, not in text form. All tables of a source use the same form.
+    /// Whether encoded rows and keys are in binary form, not in text form. All tables of a source use the same form.
     pub binary: bool,
-    /// Whether other servers can read the binary form of every column, because it holds no object ids of user-defined
-    /// types.
+    /// Whether other servers can read the binary form of every column. They cannot if it holds object ids of
+    /// user-defined types, which differ between servers.
     pub portable: bool,
-    /// Whether the raw key is just the bytes of its only column, without lengths (the Teleport layout).
+    /// Whether an encoded key is just the bytes of the one key column, without a length prefix (the Teleport layout).
     pub flat_key: bool,
-    /// The replicated columns, in the order of bodies, without generated columns.
+    /// The replicated columns, in the order in which an encoded row has them. Generated columns are left out.
     pub columns: Vec<Column>,
     /// The key that identifies rows: indexes into `columns`, in key order.
     pub key: Vec<usize>,
@@ -52,15 +52,16 @@ pub struct Shape {
     pub identity_index: Option<String>,
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
-    /// File numbers (`relfilenode`) of the table if it has ever been rewritten, otherwise empty. A rewrite stores the
-    /// value of [`Column::older`] in the rows. `None` if an earlier release recorded the shape.
+    /// The table's file numbers (`relfilenode`) if the server has ever rewritten the table, otherwise empty. They
+    /// reveal a rewrite, which moves the value of [`Column::older`] from the catalog into the rows. `None` if an
+    /// earlier release of driftless recorded the shape.
     pub rewritten: Option<String>,
     /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Not
     /// serialized: set only when a stream's table is read from the catalog.
     #[serde(skip)]
     pub published: String,
-    /// Object id and file number of the table, and object id of its TOAST table (0 for none). A partitioned table uses
-    /// one of its partitions. Not serialized.
+    /// Object id and file number of the table, and object id of its TOAST table (0 for none). For a partitioned table,
+    /// these are the numbers of one of its partitions. Not serialized.
     #[serde(skip)]
     pub heap: [u32; 3],
     /// Storage parameters (`fillfactor='90'`), separated by commas; empty for none.
@@ -99,7 +100,7 @@ pub struct Column {
     pub number: i16,
     /// Object id of the column's type.
     pub type_oid: u32,
-    /// Type modifier, -1 for none.
+    /// The type modifier, such as the length of a `varchar`; -1 for none.
     pub typmod: i32,
     /// The type as `format_type` prints it with an empty search path (quoted, and qualified if needed).
     pub type_name: String,
@@ -116,14 +117,14 @@ pub struct Column {
     /// The last transaction that altered the column (`pg_attribute.xmin`). Not serialized.
     #[serde(skip)]
     pub altered: u32,
-    /// The collation, qualified and quoted, if it differs from that of the type.
+    /// The column's collation, qualified and quoted, if it differs from the type's default.
     pub collation: Option<String>,
-    /// The value of `SET STORAGE`, if it differs from that of the type.
+    /// The column's storage mode (`SET STORAGE`), if it differs from the type's default.
     pub storage: Option<String>,
     /// Whether the collation compares bytes (`C` in a UTF-8 database), so that an index returns rows in byte order.
     pub bytewise: bool,
-    /// Whether this source's bodies have the column in binary form, not in text form. Always false for a type without a
-    /// binary form.
+    /// Whether encoded rows hold this column in binary form, not in text form. Always false for a type without a binary
+    /// form.
     pub binary: bool,
     /// Whether the type has a binary form.
     pub sendable: bool,
@@ -164,7 +165,7 @@ pub enum Identity {
     Full,
     /// The columns of one unique index.
     Index,
-    /// Nothing: UPDATE and DELETE of a published table fail at the source.
+    /// No columns. If such a table is published, its UPDATEs and DELETEs fail at the source.
     Nothing,
 }
 
@@ -204,8 +205,7 @@ pub struct Sequence {
     pub column: String,
     /// Whether the sequence is part of an identity column, and created with it.
     pub identity: bool,
-    /// Whether the column owns the sequence, which is then dropped with it. Otherwise the column's default only uses
-    /// it.
+    /// Whether the column owns the sequence, so that dropping the column drops the sequence too.
     pub owned: bool,
     /// Data type, as `format_type` prints it.
     pub type_name: String,
@@ -266,8 +266,25 @@ impl Default for UserTypeKind {
 }
 
 impl Column {
+    /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
+    pub(super) fn built_in(number: i16, name: &str, type_oid: u32, type_name: &str, output: &str) -> Self {
+        Self {
+            name: name.into(),
+            number,
+            type_oid,
+            typmod: -1,
+            type_name: type_name.into(),
+            not_null: true,
+            binary: true,
+            sendable: true,
+            output: format!("pg_catalog.{output}"),
+            base_oid: type_oid,
+            ..Self::default()
+        }
+    }
+
     /// Returns an SQL expression for the column's text form, as the stream sends it. A plain cast to text would differ
-    /// for some types: it gives `true` for `t`, and cuts trailing blanks.
+    /// for some types: it writes a boolean as `true` instead of `t`, and removes the trailing blanks of a `char(n)`.
     pub fn as_text(&self) -> String {
         format!("pg_catalog.textin({}({}))", self.output, self.plain())
     }
@@ -299,9 +316,9 @@ impl Shape {
     /// Corrupt for invalid bytes, an unknown version, or a key that names a missing column.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         // The parser's own message is left out: it could quote a default, which may be a user's value.
-        let broken = |what: &str| Error::corrupt(format!("read the stored definition of a table: {what}"));
+        let broken = |what: &str| Error::corrupt(format!("cannot read the stored definition of a table: {what}"));
         let Versioned { v, shape } =
-            serde_json::from_slice::<Versioned<Self>>(bytes).map_err(|_| broken("it cannot be decoded"))?;
+            serde_json::from_slice::<Versioned<Self>>(bytes).map_err(|_| broken("it is malformed"))?;
         if v != VERSION {
             return Err(broken(&format!("it has version {v}, but this driftless knows only version {VERSION}")));
         }
@@ -320,7 +337,7 @@ impl Shape {
     /// # Errors
     /// The errors of [`Shape::decode`].
     pub fn of(table: &Table) -> Result<Arc<Self>> {
-        Self::decode(&table.shape).map(Arc::new).map_err(|error| error.during(format!("table {:?}", table.name)))
+        Self::decode(&table.shape).map(Arc::new).map_err(|error| error.about(format!("table {:?}", table.name)))
     }
 
     /// Returns the [`Table`] that has this shape. Its name is empty in the Teleport layout, otherwise
@@ -335,12 +352,27 @@ impl Shape {
         name::text(&self.schema, &self.name)
     }
 
+    /// Returns the table's schema and name.
+    pub fn table_name(&self) -> TableName {
+        TableName::new(&self.schema, &self.name)
+    }
+
+    /// Iterates over the replicated columns, and then over the generated ones.
+    pub fn all_columns(&self) -> impl Iterator<Item = &Column> {
+        self.columns.iter().chain(self.generated.iter().map(|generated| &generated.column))
+    }
+
+    /// Returns the generated column `name`, if the table has one.
+    pub fn generated_column(&self, name: &str) -> Option<&Generated> {
+        self.generated.iter().find(|generated| generated.column.name == name)
+    }
+
     /// Returns the index of the column `name` in [`Shape::columns`].
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| column.name == name)
     }
 
-    /// Whether bodies of both shapes have the same columns in the same order and form.
+    /// Whether the encoded rows of both shapes have the same columns in the same order and form.
     pub fn aligned(&self, other: &Self) -> bool {
         self.binary == other.binary
             && self.columns.len() == other.columns.len()
@@ -348,7 +380,7 @@ impl Shape {
     }
 }
 
-/// A cache of decoded shapes. It finds a shape by the table's `Arc`, not by its name.
+/// A cache of decoded shapes. Its key is the address of the table's `Arc`, not the table's name.
 #[derive(Debug, Default)]
 pub struct Shapes(Mutex<Vec<(Arc<Table>, Arc<Shape>)>>);
 
@@ -361,18 +393,18 @@ impl Shapes {
     /// # Errors
     /// The errors of [`Shape::decode`].
     pub fn get(&self, table: &Arc<Table>) -> Result<Arc<Shape>> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(found) = known.iter().rposition(|(held, _)| Arc::ptr_eq(held, table)) {
-            let shape = Arc::clone(&known[found].1);
-            let last = known.len() - 1;
-            known.swap(found, last);
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(found) = cache.iter().rposition(|(held, _)| Arc::ptr_eq(held, table)) {
+            let shape = Arc::clone(&cache[found].1);
+            let last = cache.len() - 1;
+            cache.swap(found, last);
             return Ok(shape);
         }
         let shape = Shape::of(table)?;
-        if known.len() == Self::KEPT {
-            known.remove(0);
+        if cache.len() == Self::KEPT {
+            cache.remove(0);
         }
-        known.push((Arc::clone(table), Arc::clone(&shape)));
+        cache.push((Arc::clone(table), Arc::clone(&shape)));
         Ok(shape)
     }
 }

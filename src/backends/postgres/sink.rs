@@ -2,14 +2,14 @@
 //!
 //! The sink keeps its records (checkpoints, and who owns each lane) in schema `driftless` of the destination database.
 //! So one transaction commits the data and its checkpoint, and an operator can read the records with psql. Invariant:
-//! `inspect` claims and creates nothing; only `claim` returns a writer. The sink never creates a database. It never
-//! alters a table that it did not create, except to add new columns of the source's table.
+//! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
+//! database. It never alters a table that it did not create, except to add new columns of the source's table.
 
-pub mod beat;
 pub mod build;
 pub mod claim;
 pub mod dry_run;
 pub mod forget;
+pub mod heartbeat;
 pub mod indexes;
 pub mod ledger;
 mod names;
@@ -36,14 +36,15 @@ const CHANGES: usize = 32_768;
 /// LIMIT: bytes in one commit. Larger commits were not faster, and hold row locks longer. Much smaller commits would
 /// write hot rows more often: a row that changes several times within one commit is written once.
 const BYTES: usize = 12 << 20;
-/// LIMIT: one commit gets the memory budget divided by this number. The commit exists as rows, as parameters and as
-/// socket data at the same time. Meanwhile a second commit may be in flight, and the lane collects a third.
-const SHARE: usize = 8;
+/// LIMIT: the size of a commit is at most the memory budget divided by this number. A commit is in memory three times:
+/// as rows, as statement parameters and as socket data. Meanwhile a second commit may be in flight, and the lane
+/// collects a third.
+const MEMORY_SHARE: usize = 8;
 
 /// A PostgreSQL database that receives a stream.
 pub struct PgSink {
     destination: Arc<Destination>,
-    beats: beat::Beats,
+    heartbeats: heartbeat::Heartbeats,
     /// An idle session, which `inspect` reuses.
     spare: Spare<Session>,
 }
@@ -54,10 +55,11 @@ impl PgSink {
     /// # Errors
     /// Config if the connection string cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        let (beats, spare) = Default::default();
-        Ok(Self { destination: Arc::new(Destination::new(options)?), beats, spare })
+        let (heartbeats, spare) = Default::default();
+        Ok(Self { destination: Arc::new(Destination::new(options)?), heartbeats, spare })
     }
 
+    /// Awaits `work`, and reports a long wait: see [`locks::watched`].
     fn watched<'a, T: 'a>(
         &'a self,
         what: &'static str,
@@ -69,7 +71,7 @@ impl PgSink {
 
 impl Sink for PgSink {
     fn limits(&self) -> Limits {
-        let bytes = (self.destination.memory / SHARE).clamp(64 << 10, BYTES);
+        let bytes = (self.destination.memory / MEMORY_SHARE).clamp(64 << 10, BYTES);
         Limits { changes: CHANGES, bytes, stage: true, in_flight: flights::IN_FLIGHT }
     }
 
@@ -91,8 +93,8 @@ impl Sink for PgSink {
         })
     }
 
-    fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        Box::pin(self.beats.beat(&self.destination, stream, lane, epoch))
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        Box::pin(self.heartbeats.send(&self.destination, stream, lane, epoch))
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {

@@ -47,15 +47,10 @@ impl<'a> Body<'a> {
 
     /// Decodes a body.
     pub fn decode(bytes: &'a [u8]) -> Result<Self> {
-        let mut rest = bytes;
-        match rest.split_off_first() {
-            Some(&VERSION) => {}
-            Some(other) => {
-                return Err(Error::corrupt(format!(
-                    "read a SQLite body: this version of driftless does not know its format {other}"
-                )));
-            }
-            None => return Err(broken()),
+        let (&version, mut rest) = bytes.split_first().ok_or_else(broken)?;
+        if version != VERSION {
+            let what = format!("cannot decode a SQLite row: this version of driftless does not know format {version}");
+            return Err(Error::corrupt(what));
         }
         let body = Self {
             modified: decode_cell(&mut rest)?,
@@ -68,18 +63,14 @@ impl<'a> Body<'a> {
 
     /// Returns the item's expiry in nanoseconds since the Unix epoch; `None` if it never expires.
     pub fn expires_at(&self) -> Result<Option<i128>> {
+        let unreadable = |why: &str| Error::corrupt(format!("cannot read the expiry of a SQLite row: {why}"));
         match self.expires {
             ValueRef::Null => Ok(None),
             ValueRef::Integer(value) => Ok(Some(time::from_integer(value))),
-            ValueRef::Text(text) => match time::parse(text) {
-                Some(at) => Ok(Some(at)),
-                None => Err(Error::corrupt(
-                    "read the expiry of a SQLite row: the text is not a time in any form that Teleport writes",
-                )),
-            },
-            ValueRef::Real(_) | ValueRef::Blob(_) => {
-                Err(Error::corrupt("read the expiry of a SQLite row: it is neither text, a whole number nor NULL"))
-            }
+            ValueRef::Text(text) => time::parse(text)
+                .map(Some)
+                .ok_or_else(|| unreadable("the text is not a time in any form that Teleport writes")),
+            ValueRef::Real(_) | ValueRef::Blob(_) => Err(unreadable("it is neither text, a whole number nor NULL")),
         }
     }
 
@@ -130,7 +121,7 @@ pub fn expired(body: &[u8], now: Micros) -> Result<bool> {
     Ok(expires.is_some_and(|at| at <= i128::from(now) * 1_000))
 }
 
-/// Returns whether the item has an expiry, even one that cannot be read.
+/// Returns whether the item has an expiry time. An unreadable expiry time counts, too.
 pub fn expires(body: &[u8]) -> Result<bool> {
     Ok(!matches!(Body::decode(body)?.expires_at(), Ok(None)))
 }
@@ -171,7 +162,7 @@ fn encode_cell(cell: ValueRef<'_>, out: &mut Vec<u8>) -> Result<()> {
         ValueRef::Real(value) => out.extend_from_slice(&value.to_le_bytes()),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
             let len = u32::try_from(bytes.len())
-                .map_err(|_| Error::rejected("encode a SQLite body: a cell is larger than 4 GiB"))?;
+                .map_err(|_| Error::rejected("cannot encode a SQLite row: a cell is larger than 4 GiB"))?;
             out.extend_from_slice(&len.to_le_bytes());
             out.extend_from_slice(bytes);
         }
@@ -203,7 +194,7 @@ fn counted<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("read a SQLite body: it is cut short, or driftless did not write it")
+    Error::corrupt("cannot decode a SQLite row: its data is cut short, or driftless did not write it")
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{Access, access};
 
-use super::differ::refuse_many;
+use super::differ::check_item_count;
 use super::fault::fault;
 use super::open::locate;
 use super::options::{Journal, Options, Role, Sync};
@@ -15,28 +15,28 @@ use super::writer::now;
 use crate::error::Result;
 use crate::model::Finding;
 
-/// Reads when the newest item was written. Teleport inserts a row anew whenever it changes, so the newest rows have the
-/// highest rowids.
+/// Selects the time at which the newest item was written. It reads only the rows with the highest rowids. These are the
+/// newest, because Teleport replaces the whole row on each change.
 const NEWEST: &str = "select coalesce(max(modified), 0) from (select modified from kv order by rowid desc limit 100) \
                       where typeof(modified) = 'integer'";
 
-/// Checks a source, and returns what it has found. Blocks.
+/// Checks a source, and returns the problems that it finds. Blocks.
 pub fn source(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
-    if let Err(error) = look(options, &mut found) {
+    if let Err(error) = check_source(options, &mut found) {
         found.push(Finding::of_error(&error));
     }
     found
 }
 
-fn look(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
+fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     const ATTEMPT: &str = "read the backend";
     let Some(reader) = locate(options, Role::Source)? else { return Ok(()) };
     let wall = now();
     let (has_kv, has_events, events, newest) = reader.read(ATTEMPT, |view| {
         let failed = |error| fault(ATTEMPT, error);
         let number = |sql: &str| view.connection.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed);
-        let events = if view.has_events { number("select exists (select 1 from events)")? == 1 } else { false };
+        let events = view.has_events && number("select exists (select 1 from events)")? == 1;
         // Run this query only if table `events` is empty. It reads only the newest rows, because Teleport may be
         // waiting to write.
         let ask = view.has_kv && view.has_events && !events;
@@ -66,7 +66,7 @@ fn look(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
             let count = view.connection.query_row("select count(*) from kv", [], |row| row.get(0));
             count.map_err(|error| fault(ATTEMPT, error))
         })?;
-        if let Err(error) = refuse_many(usize::try_from(items).unwrap_or_default()) {
+        if let Err(error) = check_item_count(usize::try_from(items).unwrap_or_default()) {
             found.push(Finding::of_error(&error));
         }
     }
@@ -79,24 +79,22 @@ fn look(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     Ok(())
 }
 
-/// Checks a destination, and returns what it has found. Blocks.
+/// Checks a destination, and returns the problems that it finds. Blocks.
 pub fn sink(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
-    durability(options, &mut found);
+    check_durability(options, &mut found);
     match locate(options, Role::Sink) {
         Err(error) => found.push(Finding::of_error(&error)),
-        Ok(None) => writable(&options.path, &mut found),
+        Ok(None) => check_writable(&options.path, &mut found),
         Ok(Some(reader)) => {
-            writable(&options.path, &mut found);
-            writable(reader.file(), &mut found);
+            check_writable(&options.path, &mut found);
+            check_writable(reader.file(), &mut found);
             let mode = fs::metadata(reader.file()).map_or(0o600, |meta| meta.permissions().mode() & 0o777);
             if mode & 0o077 != 0 {
+                let file = reader.file().display();
                 found.push(Finding::warning(
-                    format!(
-                        "{} holds private keys, but other users have access to it (mode {mode:04o})",
-                        reader.file().display()
-                    ),
-                    format!("chmod 0600 {}", reader.file().display()),
+                    format!("{file} holds private keys, but other users have access to it (mode {mode:04o})"),
+                    format!("chmod 0600 {file}"),
                 ));
             }
         }
@@ -104,7 +102,7 @@ pub fn sink(options: &Options) -> Vec<Finding> {
     found
 }
 
-fn durability(options: &Options, found: &mut Vec<Finding>) {
+fn check_durability(options: &Options, found: &mut Vec<Finding>) {
     if matches!(options.sync, Sync::Off) {
         found.push(Finding::warning(
             "`sync` is OFF: a power cut can damage the copy, or lose changes that the source no longer keeps",
@@ -125,7 +123,7 @@ fn durability(options: &Options, found: &mut Vec<Finding>) {
 }
 
 /// Adds a finding if this process may neither write to `path` nor create it.
-fn writable(path: &Path, found: &mut Vec<Finding>) {
+fn check_writable(path: &Path, found: &mut Vec<Finding>) {
     // Without this, the last ancestor of a relative path would be the empty path, which does not exist.
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let nearest = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);

@@ -43,14 +43,14 @@ impl Codec for Sqlite {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("complete a partial row: a SQLite source sends only whole rows"))
+        Err(Error::bug("cannot complete a partial row: a SQLite source sends only whole rows"))
     }
 
     fn unit(&self) -> i128 {
         1
     }
 
-    fn holds(&self, _: &[u8]) -> bool {
+    fn holds_revision(&self, _: &[u8]) -> bool {
         true
     }
 }

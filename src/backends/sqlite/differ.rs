@@ -1,7 +1,7 @@
 //! Follows a backend that keeps no log (`events_off`): after a commit it reads the whole table again, and compares it
 //! with what it read before.
 //!
-//! Each such reading is a pass. Between passes, driftless remembers one digest per key, in key order, so that a pass
+//! Each such scan is a "pass". Between passes, driftless remembers one digest per key, in key order, so that a pass
 //! merges two sorted lists. It reads the table in pages, each in a short transaction. So a pass may mix several moments
 //! of the source, but it contains everything that was committed before it began. A position is the number of a pass.
 //! There is at most one pass per second, and passes take at most a tenth of the time. So this mode notices changes
@@ -18,11 +18,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::follow::Feed;
-use super::log::{LogPosition, Seen};
+use super::lock;
+use super::log::{LogPosition, SeenEnd};
 use super::options::Options;
 use super::reader::Reader;
 use super::rows::Rows;
@@ -34,48 +35,44 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, Op, Position, Steps, Table};
 
 /// LIMIT: the most items of a backend without a log. About 150 bytes are remembered for each.
-const KEYS: usize = 2_000_000;
+const MAX_KEYS: usize = 2_000_000;
 const PAGE: usize = 1 << 18;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The placeholder digest of a key that a copy or a repair has read before any pass did.
+/// The placeholder digest for a key that no pass has seen yet, but that a first copy or a repair has read.
 const UNSEEN: u64 = 0;
 
 /// The keys of the table, each with the digest of its row. Shared with the other readers of the table.
 pub(super) type Keys = Mutex<BTreeMap<Vec<u8>, u64>>;
 
-fn locked(keys: &Keys) -> MutexGuard<'_, BTreeMap<Vec<u8>, u64>> {
-    keys.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Fails if a backend without events has too many items: all of its keys are kept in memory.
 ///
 /// # Errors
 /// Config.
-pub(super) fn refuse_many(items: usize) -> Result<()> {
-    if items <= KEYS {
+pub(super) fn check_item_count(items: usize) -> Result<()> {
+    if items <= MAX_KEYS {
         return Ok(());
     }
     Err(Error::config(format!(
-        "follow a SQLite backend without events: it holds more than {KEYS} items; remove `events_off` from \
+        "cannot follow a SQLite backend without events: it holds more than {MAX_KEYS} items; remove `events_off` from \
          Teleport's configuration"
     )))
 }
 
-/// Adds the keys of `rows`, which a copy or a repair has read. Returns true if a key is new, so that another pass is
-/// needed.
-pub(super) fn note(keys: &Keys, rows: &Rows) -> bool {
-    let (mut keys, mut news) = (locked(keys), false);
+/// Adds the keys of `rows` to the digests, after a first copy or a repair has read these rows. Returns true if any key
+/// was new: the tail must then scan the table again.
+pub(super) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
+    let (mut keys, mut added) = (lock(keys), false);
     for (key, _) in rows.iter() {
         if !keys.contains_key(key) {
             keys.insert(key.to_vec(), UNSEEN);
-            news = true;
+            added = true;
         }
     }
-    news
+    added
 }
 
-/// What the last pass over the table has found.
+/// The result of the last scan (pass) of the table: a digest for each row.
 #[derive(Default)]
 pub(super) struct Digests {
     pub(super) keys: Arc<Keys>,
@@ -88,24 +85,25 @@ impl Digests {
     /// Reads the whole table once, as pass number `pass`, and returns the digests of its rows.
     pub(super) fn take(reader: &Reader, pass: u64) -> Result<Self> {
         let mut digests = Self { pass, ..Self::default() };
-        let before = reader.look()?;
+        let before = reader.signature()?;
         let mut after = None;
         while let Some(rows) = read(reader, &mut after)? {
-            locked(&digests.keys).extend(rows.iter().map(|(key, body)| (key.to_vec(), digest(body))));
+            lock(&digests.keys).extend(rows.iter().map(|(key, body)| (key.to_vec(), digest(body))));
             digests.check()?;
         }
-        digests.signature = (reader.look()? == before && before.is_settled()).then_some(before);
+        digests.signature = (reader.signature()? == before && before.is_settled()).then_some(before);
         Ok(digests)
     }
 
     fn check(&self) -> Result<()> {
-        refuse_many(locked(&self.keys).len())
+        check_item_count(lock(&self.keys).len())
     }
 
     /// Compares the rows of a page with the digests, updates the digests, and returns the differences as changes. The
-    /// page covers all keys after `from`, up to its last row, or up to the end of the table if `last` is set.
+    /// page covers the keys after `from`, up to its last row. If it is the `last` page, it covers all keys after
+    /// `from`.
     fn merge(&self, rows: &Rows, from: Option<&[u8]>, last: bool) -> Vec<Change> {
-        let (mut keys, mut found, mut previous) = (locked(&self.keys), Vec::new(), from);
+        let (mut keys, mut found, mut previous) = (lock(&self.keys), Vec::new(), from);
         for (key, body) in rows.iter() {
             found.extend(remove_between(&mut keys, previous, Some(key)));
             let digest = digest(body);
@@ -124,7 +122,7 @@ impl Digests {
 /// An operation with its key and its body.
 type Change = (Op, Vec<u8>, Vec<u8>);
 
-/// Removes the keys between `from` and `to`, and returns their deletes.
+/// Removes the keys between `from` and `to` (both exclusive) from `keys`, and returns a delete for each.
 fn remove_between(keys: &mut BTreeMap<Vec<u8>, u64>, from: Option<&[u8]>, to: Option<&[u8]>) -> Vec<Change> {
     let from = from.map_or(Bound::Unbounded, Bound::Excluded);
     let to = to.map_or(Bound::Unbounded, Bound::Excluded);
@@ -212,24 +210,24 @@ impl Differ {
         if self.pass.is_some() {
             return Ok(true);
         }
-        let before = self.reader.look()?;
+        let before = self.reader.signature()?;
         if before.file != self.file {
             return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
         }
         let digests = &self.digests;
-        let mut known = self.shared.lock();
-        if digests.signature.as_ref() == Some(&before) && known.wanted <= digests.pass && !known.needs_pass {
+        let mut state = self.shared.lock();
+        if digests.signature.as_ref() == Some(&before) && state.requested <= digests.pass && !state.needs_pass {
             return Ok(false);
         }
         if Instant::now() < self.rest_until {
             return Ok(false);
         }
-        known.started = digests.pass + 1;
-        known.settled = None;
-        known.needs_pass = false;
-        // Since this tail began, a pin may have stored its own digests under the same pass number. No later tail may
-        // use them.
-        known.digests = None;
+        state.started = digests.pass + 1;
+        state.settled = None;
+        state.needs_pass = false;
+        // A call of `pin` may have stored other digests under the same pass number. Drop them, so that no later tail
+        // uses them.
+        state.digests = None;
         self.pass = Some(Pass { before, begun: Instant::now(), after: None });
         Ok(true)
     }
@@ -242,7 +240,7 @@ impl Differ {
         digests.signature = (after == pass.before && after.is_settled()).then_some(after);
         let spent = pass.begun.elapsed();
         self.rest_until = Instant::now() + MIN_PAUSE.max(spent * 10);
-        let seen = Seen { at: now(), counter: pass.before.counter(), first: None };
+        let seen = SeenEnd { at: now(), counter: pass.before.counter(), first: None };
         self.boundary = Position::at(LogPosition { id: digests.pass, seen: Some(seen), ..LogPosition::BEFORE }.text());
         self.since_mark = 0;
         batch.mark(self.boundary.clone());
@@ -271,7 +269,7 @@ impl Feed for Differ {
             return Ok(false);
         }
         // Do everything that can fail before `batch.begin`, because a retry uses the same batch.
-        let after = if ended { Some(self.reader.look()?) } else { None };
+        let after = if ended { Some(self.reader.signature()?) } else { None };
         batch.begin(&partition(self.file, self.generation), self.boundary.plus(self.since_mark), Steps::Ordinal);
         let table = batch.table(&self.table);
         while batch.bytes() < self.fill
@@ -364,7 +362,7 @@ mod tests {
             let created: Map = read.into_iter().filter(|(key, _)| !old.contains_key(key)).collect();
             let mut copy = old;
             copy.extend(created.clone());
-            prop_assert_eq!(note(&digests.keys, &rows(&created, None, usize::MAX).0), !created.is_empty());
+            prop_assert_eq!(add_keys(&digests.keys, &rows(&created, None, usize::MAX).0), !created.is_empty());
             pass(&digests, &new, page, &mut copy);
             prop_assert_eq!(&copy, &new);
             prop_assert_eq!(pass(&digests, &new, page, &mut copy), 0, "the next pass finds nothing new");

@@ -53,11 +53,10 @@ impl Extension for SqliteSide {
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         // This blocks while it reads a local file, but only for a moment, and the command has nothing else to do.
         Box::pin(async {
-            let found = match self.role {
+            Ok(match self.role {
                 Role::Source => check::source(&self.options),
                 Role::Sink => check::sink(&self.options),
-            };
-            Ok(found)
+            })
         })
     }
 }

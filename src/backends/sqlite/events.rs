@@ -23,9 +23,9 @@ const PAGE_EVENTS: usize = 4096;
 
 /// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `cursor`. `now`: our clock,
 /// in nanoseconds.
-pub fn look(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
+pub fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
     if !view.has_events {
-        return Err(Error::refused(format!("{ATTEMPT}: it is missing, so the file is not a Teleport backend")));
+        return Err(Error::refused(format!("cannot {ATTEMPT}: it is missing, so this is not a Teleport backend")));
     }
     let (first, last) = (first(view)?, last(view)?);
     let here = event(view, "select id, created from events where id = ?1", [signed(cursor.id)?])?;
@@ -58,7 +58,7 @@ pub fn last(view: &View<'_>) -> Result<Option<Event>> {
     event(view, "select id, created from events order by id desc limit 1", [])
 }
 
-/// Consecutive events of the log, with the rows of their keys.
+/// Consecutive rows of table `events`, each with the current row of its key in table `kv`.
 pub struct Page {
     /// For each event, the row of its key, or a delete if the key has no row.
     pub rows: Rows,
@@ -71,7 +71,7 @@ pub struct Page {
 }
 
 /// Reads the events after `cursor` and the rows of their keys, up to about `fill` bytes.
-pub fn page(view: &View<'_>, cursor: &LogPosition, look: &LogState, fill: usize) -> Result<Page> {
+pub fn page(view: &View<'_>, cursor: &LogPosition, state: &LogState, fill: usize) -> Result<Page> {
     let failed = |error| fault(ATTEMPT, error);
     let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
     let mut row = view.connection.prepare_cached(&sql).map_err(failed)?;
@@ -80,7 +80,7 @@ pub fn page(view: &View<'_>, cursor: &LogPosition, look: &LogState, fill: usize)
         .prepare_cached("select id, created, kv_key from events where id > ?1 order by id")
         .map_err(failed)?;
     let mut found = log.query([signed(cursor.id)?]).map_err(failed)?;
-    let end = look.ends.map_or(0, |(_, last)| last.id);
+    let end = state.ends.map_or(0, |(_, last)| last.id);
     let mut page = Page {
         rows: Rows::default(),
         upto: LogPosition { seen: None, ..*cursor },
@@ -95,14 +95,14 @@ pub fn page(view: &View<'_>, cursor: &LogPosition, look: &LogState, fill: usize)
             break;
         }
         let (ValueRef::Text(key) | ValueRef::Blob(key)) = event.get_ref(2).map_err(failed)? else {
-            return Err(Error::corrupt(format!("{ATTEMPT}: event {id} names no key")));
+            return Err(Error::corrupt(format!("cannot {ATTEMPT}: event {id} names no key")));
         };
         let mut images = row.query([Key(key)]).map_err(failed)?;
         match images.next().map_err(failed)? {
             Some(image) => page.rows.add(ATTEMPT, image)?,
-            None => page.rows.add_gone(key),
+            None => page.rows.add_delete(key),
         }
-        page.rows.date(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
+        page.rows.set_commit_time(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
         page.upto = LogPosition { id, created, seen: None };
         page.ended = id == end;
     }
@@ -118,18 +118,17 @@ fn event(view: &View<'_>, sql: &str, values: impl Params) -> Result<Option<Event
 
 fn decode(row: &rusqlite::Row<'_>) -> Result<Event> {
     let failed = |error| fault(ATTEMPT, error);
-    let broken =
-        |id: i64| Error::corrupt(format!("{ATTEMPT}: event {id} has no time in any form that Teleport writes"));
     let id: i64 = row.get(0).map_err(failed)?;
+    let broken = || Error::corrupt(format!("cannot {ATTEMPT}: the time of event {id} is not in Teleport's format"));
     let created = match row.get_ref(1).map_err(failed)? {
-        ValueRef::Text(text) => time::parse(text).ok_or_else(|| broken(id))?,
+        ValueRef::Text(text) => time::parse(text).ok_or_else(broken)?,
         ValueRef::Integer(value) => time::from_integer(value),
-        _ => return Err(broken(id)),
+        _ => return Err(broken()),
     };
-    let id = u64::try_from(id).map_err(|_| Error::corrupt(format!("{ATTEMPT}: the id {id} is negative")))?;
+    let id = u64::try_from(id).map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is negative")))?;
     Ok(Event { id, created })
 }
 
 fn signed(id: u64) -> Result<i64> {
-    i64::try_from(id).map_err(|_| Error::corrupt(format!("{ATTEMPT}: no event can have the id {id}")))
+    i64::try_from(id).map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is too large for SQLite")))
 }

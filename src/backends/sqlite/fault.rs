@@ -9,20 +9,20 @@ use crate::error::{Error, Fault};
 /// Extended result code: a writer died and left its journal, and a read-only connection cannot roll it back.
 const READONLY_ROLLBACK: i32 = 776;
 
-/// Translates an error of SQLite. `attempt`: what driftless tried to do.
+/// Converts an error of SQLite to an [`Error`]. `attempt`: what driftless tried to do.
 pub fn fault(attempt: &str, error: rusqlite::Error) -> Error {
     let (fault, why) = match error.sqlite_error_code() {
         _ if error.sqlite_extended_error_code() == Some(READONLY_ROLLBACK) => (
             Fault::Transient,
-            "the writer of this file died in the middle of a transaction and left its journal; it is rolled back when \
-             Teleport starts, or by `sqlite3 sqlite.db 'select 1 from kv'`",
+            "the writer of this file died in the middle of a transaction and left its journal; to roll it back, start \
+             Teleport, or run `sqlite3 sqlite.db 'select 1 from kv'`",
         ),
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
             (Fault::Transient, "another process holds the file's lock for longer than the busy timeout")
         }
         Some(ErrorCode::NotADatabase) => (Fault::Refused, "the file is not a SQLite database, or it is encrypted"),
         Some(ErrorCode::DatabaseCorrupt) => {
-            (Fault::Corrupt, "the file is damaged; `sqlite3 sqlite.db 'pragma integrity_check'` says where")
+            (Fault::Corrupt, "the file is damaged; for details, run `sqlite3 sqlite.db 'pragma integrity_check'`")
         }
         Some(ErrorCode::DiskFull) => (Fault::Transient, "the disk is full"),
         Some(ErrorCode::TooBig) => (Fault::Rejected, "a row is larger than SQLite's limit of 1 GB"),
@@ -39,5 +39,5 @@ pub fn fault(attempt: &str, error: rusqlite::Error) -> Error {
         ) => (Fault::Transient, "the file cannot be used right now"),
         _ => (Fault::Corrupt, "the file's tables probably differ from those that Teleport creates"),
     };
-    Error::new(fault, format!("{attempt}: {why}")).because(error)
+    Error::new(fault, format!("cannot {attempt}: {why}")).because(error)
 }

@@ -2,8 +2,8 @@
 //!
 //! Each read is one short transaction. Between reads, there is no lock and no open transaction. Only the batch that
 //! reaches the end of the log has a mark: a position from which a tail can resume. So the sink gets all changes up to
-//! the end as one unit. The reason: a row may be newer than the event that names it, so a state in the middle may be
-//! one that the source never had.
+//! the end as one unit. The reason: a row may be newer than the event that names it. So a part of the changes could
+//! give the sink a state that the source never had.
 //!
 //! The functions here block, so they run on the tail's own thread.
 
@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::events::{self, Page};
-use super::log::{LogPosition, LogState, Seen, Verdict, judge};
+use super::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
 use super::options::Options;
 use super::reader::{Reader, View};
 use super::source::{Shared, partition};
@@ -22,8 +22,8 @@ use super::writer::now;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, PartitionId, Position, Steps, Table};
 
-/// How often the tail sends its position again while the log is idle. The position contains the time at which the end
-/// of the log was last seen. After a restart, that time must be recent.
+/// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
+/// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 /// How long the tail retries if it cannot read the file, before it reports the error.
 const RETRY_FOR: Duration = Duration::from_secs(10);
@@ -40,21 +40,21 @@ pub(super) trait Feed: Send {
 
     /// Waits for the next changes, and fills `batch` with them. Returns `None` if `stop` was set.
     fn next(&mut self, mut batch: Batch, stop: &AtomicBool) -> Result<Option<Batch>> {
-        let mut troubled: Option<Instant> = None;
+        let mut failing_since: Option<Instant> = None;
         // ORDERING: Relaxed: no other memory depends on the flag, and the next round of the loop sees it.
         while !stop.load(Ordering::Relaxed) {
             match self.step(&mut batch) {
                 Ok(true) => return Ok(Some(batch)),
-                Ok(false) => troubled = None,
+                Ok(false) => failing_since = None,
                 // A writer is in the middle of its commit, or the file is being replaced.
                 Err(error) if error.fault() == Fault::Transient => {
-                    if troubled.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
                         return Err(error);
                     }
                 }
                 Err(error) => return Err(error),
             }
-            thread::sleep(self.pause(troubled.is_some()));
+            thread::sleep(self.pause(failing_since.is_some()));
         }
         Ok(None)
     }
@@ -76,13 +76,13 @@ pub(super) struct Follower {
     since_mark: u64,
     /// When the log was last seen to end at `cursor`.
     looked: Option<Instant>,
-    /// The signature of the file at the time `looked`, if it is known.
+    /// The file's signature when the log was last seen to end at `cursor`; `None` if unknown.
     signature: Option<Signature>,
     counter: Option<u32>,
     /// The id of the oldest event at the last read.
     first: Option<u64>,
     marked: Instant,
-    /// The partition of the previous log generation, and its last position. Set until the tail has sent its end.
+    /// The partition of the previous log generation, and its last position. The next batch marks that partition's end.
     ended: Option<(PartitionId, Position)>,
 }
 
@@ -121,8 +121,9 @@ impl Follower {
         }
     }
 
-    /// Fails if the log may lack a change after the tail's position. Otherwise publishes that position.
-    pub(super) fn prove(&self, reader: &Reader) -> Result<()> {
+    /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
+    /// Fails if a change may be missing.
+    pub(super) fn check_position(&self, reader: &Reader) -> Result<()> {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
         if let Verdict::Lost(why) = verdict {
             return Err(self.shared.position_lost(why));
@@ -133,32 +134,30 @@ impl Follower {
 
     fn judge(&self, view: &View<'_>) -> Result<(LogState, Verdict)> {
         let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
-        let look = events::look(view, &self.cursor, now())?;
-        Ok((look, judge(&self.cursor, elapsed, &look)))
+        let state = events::log_state(view, &self.cursor, now())?;
+        Ok((state, judge(&self.cursor, elapsed, &state)))
     }
 
     /// Moves the changes of `page` into `batch`. Returns true if the batch has something to send.
     fn take(&mut self, page: &Page, stable: Option<Signature>, counter: u32, batch: &mut Batch) -> Result<bool> {
         if page.gap {
-            return Err(self
-                .shared
-                .position_lost("changes are missing in the log after the last one that driftless read"));
+            return Err(self.shared.position_lost(GAP));
         }
         let base = self.boundary.plus(self.since_mark);
-        let news = page.rows.len();
-        if news > 0 {
+        let count = page.rows.len();
+        if count > 0 {
             batch.begin(&partition(self.file, self.generation), base.clone(), Steps::Ordinal);
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
             self.cursor = page.upto;
-            self.since_mark += news as u64;
+            self.since_mark += count as u64;
         }
         if page.ended {
-            self.see(counter);
+            self.note_log_end(counter);
             self.looked = Some(Instant::now());
             self.signature = stable;
             if self.since_mark > 0 {
-                if news == 0 {
+                if count == 0 {
                     batch.begin(&partition(self.file, self.generation), base, Steps::Ordinal);
                 }
                 self.mark(batch, counter);
@@ -170,19 +169,19 @@ impl Follower {
         // Teleport also commits when it only trims the log. Then there is no new event, but it may be time to send the
         // position again.
         let due = page.ended && self.marked.elapsed() >= KEEPALIVE_EVERY;
-        Ok(news > 0 || due && self.keepalive(batch, counter))
+        Ok(count > 0 || due && self.keepalive(batch, counter))
     }
 
     /// Notes that the log ends at the cursor now. `counter`: the file's change counter.
-    fn see(&mut self, counter: u32) {
+    fn note_log_end(&mut self, counter: u32) {
         let last = self.cursor.seen.map_or(i128::MIN, |seen| seen.at);
         let at = now().max(last + i128::from(last != i128::MIN));
-        self.cursor.seen = Some(Seen { at, counter, first: self.first });
+        self.cursor.seen = Some(SeenEnd { at, counter, first: self.first });
     }
 
     /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
     fn mark(&mut self, batch: &mut Batch, counter: u32) {
-        self.see(counter);
+        self.note_log_end(counter);
         self.boundary = Position::at(self.cursor.text());
         self.since_mark = 0;
         self.marked = Instant::now();
@@ -204,7 +203,7 @@ impl Follower {
     fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;
-        self.cursor = LogPosition { seen: Some(Seen { at: now(), counter, first: Some(1) }), ..LogPosition::BEFORE };
+        self.cursor = LogPosition { seen: Some(SeenEnd { at: now(), counter, first: Some(1) }), ..LogPosition::BEFORE };
         self.boundary = Position::at(self.cursor.text());
         self.looked = Some(Instant::now());
         self.signature = None;
@@ -216,9 +215,9 @@ impl Follower {
 
     /// Records this tail's position in `shared`, where the source reads it to compute its head.
     fn publish(&self) {
-        let mut known = self.shared.lock();
-        known.generation = self.generation;
-        known.cursor = Some((self.cursor, self.looked));
+        let mut state = self.shared.lock();
+        state.generation = self.generation;
+        state.cursor = Some((self.cursor, self.looked));
     }
 }
 
@@ -229,7 +228,7 @@ impl Feed for Follower {
             batch.mark(Position::End);
             return Ok(true);
         }
-        let signature = self.reader.look()?;
+        let signature = self.reader.signature()?;
         if signature.file != self.file {
             return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
         }
@@ -240,20 +239,19 @@ impl Feed for Follower {
             return Ok(self.marked.elapsed() >= KEEPALIVE_EVERY && self.keepalive(batch, signature.counter()));
         }
         let (verdict, page, stable, counter, first) = self.reader.read("follow the log", |view| {
-            let (look, verdict) = self.judge(view)?;
+            let (state, verdict) = self.judge(view)?;
             let page = match verdict {
-                Verdict::Continues => Some(events::page(view, &self.cursor, &look, self.fill)?),
+                Verdict::Continues => Some(events::page(view, &self.cursor, &state, self.fill)?),
                 _ => None,
             };
             // The file's signature, if nothing was committed while the transaction began.
             let stable = (view.inside == *view.before && view.before.is_settled()).then(|| view.before.clone());
-            let first = look.ends.map_or((self.cursor.id == 0).then_some(1), |(first, _)| Some(first.id));
+            let first = state.ends.map_or((self.cursor.id == 0).then_some(1), |(first, _)| Some(first.id));
             Ok((verdict, page, stable, view.inside.counter(), first))
         })?;
         if self.counter.is_some_and(|last| counter.wrapping_sub(last).cast_signed() < 0) {
-            return Err(self
-                .shared
-                .position_lost("the file was set back to an older state while driftless followed it"));
+            let why = "the file was set back to an older state while driftless followed it";
+            return Err(self.shared.position_lost(why));
         }
         (self.counter, self.first) = (Some(counter), first);
         match verdict {
@@ -266,7 +264,7 @@ impl Feed for Follower {
                 Ok(true)
             }
             Verdict::Continues => {
-                let page = page.ok_or_else(|| Error::bug("follow a SQLite log: its new events must be read first"))?;
+                let page = page.ok_or_else(|| Error::bug("cannot follow a SQLite log: no events were read"))?;
                 self.take(&page, stable, counter, batch)
             }
         }

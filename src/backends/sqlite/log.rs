@@ -1,21 +1,20 @@
 //! Decides from table `events`, the log, whether driftless has missed a change. Pure rules over ids and times.
 //!
 //! Teleport gives each change the next id (`max + 1`) and removes rows that are older than ten minutes. Our position is
-//! the last row that driftless has read. So:
-//! - While the row at our position exists, no later row was removed.
-//! - Our row exists for ten minutes. So if the row with the next id was created within that time, it is really the next
-//!   change.
-//! - If driftless had read the whole log, and reads it again within five minutes, it finds everything since. If the log
-//!   is then empty, or its ids start again at 1, it was only idle: it continues in a new generation, and nothing was
-//!   missed.
+//! the last row that driftless has read. Each of these facts proves that no change was missed:
+//! - The row at our position still exists. Then Teleport has removed no later row.
+//! - The row with the next id was created less than ten minutes after the row at our position. Our row still existed
+//!   then, so the ids have not restarted, and that row is the next change.
+//! - driftless read the log to its end less than five minutes ago. Then all later changes are still there. If the log
+//!   is now empty, or its ids start again at 1, Teleport has only emptied an idle log. A new generation begins.
 //!
-//! Each commit of Teleport adds events or removes old ones, and the file counts its commits. So if there were more
-//! commits than events that were added or removed, a person has changed rows without writing an event.
+//! Without such a proof, the position is lost. driftless then compares the whole table rather than miss a change.
 //!
-//! In that case the position is lost. It is also lost if no point above proves that the log is complete. Then driftless
-//! compares the whole table, because that is better than a missed change. The position contains the time at which
-//! driftless last saw the end of the log. So a restarted tail can prove as much as one that never stopped. There is no
-//! clock here: the caller passes all times.
+//! The position is also lost if a person has changed rows without writing an event. The file counts its commits, and
+//! each commit of Teleport adds or removes at least one event. So any further commits reveal such a change.
+//!
+//! The position contains the time at which driftless last saw the end of the log. So a restarted tail can prove as much
+//! as one that never stopped. There is no clock here: the caller passes all times.
 
 use super::time;
 
@@ -23,24 +22,24 @@ const SECOND: i128 = 1_000_000_000;
 
 /// If driftless saw the end of the log within this time, Teleport cannot have trimmed an unread event yet. LIMIT: half
 /// of the ten minutes for which Teleport keeps rows, because clocks may differ.
-pub const FRESH: i128 = 300 * SECOND;
+pub const RECENT: i128 = 300 * SECOND;
 
-/// The age from which Teleport may have removed a row. LIMIT: ten minutes, less half a minute, because clocks may
-/// differ.
-pub const IDLE: i128 = 570 * SECOND;
+/// The lowest age at which Teleport may remove a row. LIMIT: half a minute below Teleport's ten minutes, because clocks
+/// may differ.
+pub const MIN_TRIM_AGE: i128 = 570 * SECOND;
 
 /// The age at which Teleport removes a row of the log.
-const OLD: i128 = 600 * SECOND;
+const TRIM_AGE: i128 = 600 * SECOND;
 
-/// What driftless noted when it saw the end of the log.
+/// The time and the state of the file when driftless last read table `events` to its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct SeenEnd {
     /// The time by our clock, in nanoseconds.
     pub at: i128,
     /// The file's change counter at that time.
     pub counter: u32,
-    /// The id of the oldest row at that time; 1 if there was no row yet. `None` in a position that an earlier release
-    /// stored.
+    /// The id of the log's oldest row when driftless saw the end of the log; 1 if there was no row yet. `None` if an
+    /// earlier release of driftless stored the position.
     pub first: Option<u64>,
 }
 
@@ -50,10 +49,10 @@ pub struct Seen {
 pub struct LogPosition {
     /// The id of the row; 0 before the first row.
     pub id: u64,
-    /// When that row was created, in nanoseconds.
+    /// When the row with this id was created, in nanoseconds.
     pub created: i128,
     /// When driftless last saw the log end at this position, and the file's state at that time.
-    pub seen: Option<Seen>,
+    pub seen: Option<SeenEnd>,
 }
 
 impl LogPosition {
@@ -64,7 +63,7 @@ impl LogPosition {
     pub fn text(&self) -> String {
         let cursor = format!("{:020}/{}", self.id, time::fixed(self.created));
         match self.seen {
-            Some(Seen { at, counter, first }) => {
+            Some(SeenEnd { at, counter, first }) => {
                 let first = first.map(|first| format!("/{first:020}")).unwrap_or_default();
                 format!("{cursor}/{}/{counter:08x}{first}", time::fixed(at))
             }
@@ -82,7 +81,7 @@ impl LogPosition {
             (Some(at), Some(counter)) => {
                 let (at, counter) = (time::parse(at.as_bytes())?, u32::from_str_radix(counter, 16).ok()?);
                 let first = parts.next().map(str::parse).transpose().ok()?;
-                Some(Seen { at, counter, first })
+                Some(SeenEnd { at, counter, first })
             }
             _ => return None,
         };
@@ -100,7 +99,7 @@ pub struct Event {
     pub created: i128,
 }
 
-/// What one read transaction has found out about the log, so that [`judge`] can decide.
+/// The state of table `events` in one read transaction. From it, [`judge`] decides whether a change was missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogState {
     /// The oldest row and the newest; `None` if the log is empty.
@@ -111,19 +110,19 @@ pub struct LogState {
     pub next: Option<u64>,
     /// The file's change counter. In WAL mode not every commit raises it, but only a restore lowers it.
     pub counter: u32,
-    /// Whether `counter` counts exactly Teleport's commits. False in WAL mode, and if driftless writes to this file.
+    /// Whether `counter` rises by one for each commit of Teleport, and for nothing else. False in WAL mode, or if
+    /// driftless also writes to this file.
     pub counts: bool,
     /// When the transaction began, by our clock, in nanoseconds.
     pub now: i128,
 }
 
-/// What [`judge`] decides about the log.
+/// Whether driftless can continue to follow table `events` from its position. [`judge`] decides that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing was missed: the log holds everything after our position.
     Continues,
-    /// Teleport emptied the idle log after we had read all of it: the log goes on in a new generation, from its first
-    /// row.
+    /// Teleport emptied the idle log after driftless had read all of it. Nothing was missed, but ids restart at 1.
     Emptied,
     /// driftless may have missed changes. Holds the reason.
     Lost(&'static str),
@@ -132,27 +131,23 @@ pub enum Verdict {
 /// Decides whether the log still has every change after `cursor`. `elapsed`: nanoseconds since the log was last known
 /// to end at `cursor`; `None` if it never was.
 pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Verdict {
-    if let Some(seen) = cursor.seen {
-        // The counter wraps around. So growth by more than half of its range means that the file was set back.
-        if look.counter.wrapping_sub(seen.counter).cast_signed() < 0 {
-            return Verdict::Lost("the file was set back to an older state");
-        }
+    // The counter wraps around. So growth by more than half of its range means that the file was set back.
+    if cursor.seen.is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0) {
+        return Verdict::Lost("the file was set back to an older state");
     }
-    let fresh = elapsed.is_some_and(|elapsed| (0..FRESH).contains(&elapsed));
+    let fresh = elapsed.is_some_and(|elapsed| (0..RECENT).contains(&elapsed));
     let Some((first, last)) = look.ends else {
         return match fresh {
             true if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
             true if cursor.id == 0 => Verdict::Continues,
-            true if look.now - cursor.created >= IDLE => Verdict::Emptied,
+            true if look.now - cursor.created >= MIN_TRIM_AGE => Verdict::Emptied,
             true => Verdict::Lost("the log was emptied although its rows were less than ten minutes old"),
             false => Verdict::Lost("the log is empty, and may have been emptied while driftless was not reading it"),
         };
     };
     if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
         return match look.next {
-            Some(next) if next != cursor.id + 1 => {
-                Verdict::Lost("changes are missing in the log after the last one that driftless read")
-            }
+            Some(next) if next != cursor.id + 1 => Verdict::Lost(GAP),
             _ if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
             _ => Verdict::Continues,
         };
@@ -160,13 +155,13 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
     if look.created_at_position.is_none() && first.id == cursor.id + 1 {
         return if is_changed_by_hand(cursor, look) {
             Verdict::Lost(BY_HAND)
-        } else if fresh || (cursor.id > 0 && first.created - cursor.created < IDLE) {
+        } else if fresh || (cursor.id > 0 && first.created - cursor.created < MIN_TRIM_AGE) {
             Verdict::Continues
         } else {
             Verdict::Lost("the log may have been emptied and started again while driftless was not reading it")
         };
     }
-    if fresh && first.id == 1 && first.created - cursor.created >= IDLE {
+    if fresh && first.id == 1 && first.created - cursor.created >= MIN_TRIM_AGE {
         return Verdict::Emptied;
     }
     Verdict::Lost(if first.id > cursor.id {
@@ -176,14 +171,15 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
     } else if look.created_at_position.is_some() {
         "the last change that driftless read was replaced in the log by a different one"
     } else {
-        "the log started again before driftless had read all of it"
+        "the log's ids restarted before driftless had read all of it"
     })
 }
 
+pub(super) const GAP: &str = "changes are missing in the log after the last one that driftless read";
 const BY_HAND: &str = "the file was changed without an event, for example with `sqlite3`";
 
-/// Returns whether rows were changed without an event: since the end of the log was seen, there were more commits than
-/// added and removed events.
+/// Returns whether rows were changed without an event. Counts the commits since driftless last saw the end of the log.
+/// Each commit of Teleport adds or removes an event, so there must not be more commits than such events.
 fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
     let Some(seen) = cursor.seen.filter(|_| look.counts) else { return false };
     let explained = match (look.ends, seen.first) {
@@ -191,7 +187,7 @@ fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
         (None, _) => return false,
         (Some((first, last)), Some(before)) => (last.id + first.id).saturating_sub(cursor.id + before),
         // An old row is still there. Teleport removes all old rows at once, so it has removed none.
-        (Some((first, last)), None) if first.created < seen.at - OLD => last.id.saturating_sub(cursor.id),
+        (Some((first, last)), None) if first.created < seen.at - TRIM_AGE => last.id.saturating_sub(cursor.id),
         (Some(_), None) => return false,
     };
     u64::from(look.counter.wrapping_sub(seen.counter)) > explained
@@ -301,7 +297,7 @@ mod tests {
 
     #[test]
     fn decreased_change_counter_reveals_a_restore() {
-        let seen = |counter| LogPosition { seen: Some(Seen { at: T, counter, first: None }), ..cursor(120, T) };
+        let seen = |counter| LogPosition { seen: Some(SeenEnd { at: T, counter, first: None }), ..cursor(120, T) };
         let at = |counter, now| judge(&seen(counter), SOON, &look(&seen(counter), &[(120, T)], now));
         assert!(matches!(at(10, T), Verdict::Lost(_)), "an older file loses the position, even if the row is the same");
         assert_eq!(at(9, T), Verdict::Continues);
@@ -312,7 +308,7 @@ mod tests {
     #[test]
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
-            let cursor = LogPosition { seen: Some(Seen { at: T, counter: 5, first }), ..cursor(120, T) };
+            let cursor = LogPosition { seen: Some(SeenEnd { at: T, counter: 5, first }), ..cursor(120, T) };
             let look = LogState { counter: 5 + commits, counts, ..look(&cursor, rows, T + MINUTE) };
             judge(&cursor, SOON, &look) == Verdict::Lost(BY_HAND)
         };
@@ -335,7 +331,7 @@ mod tests {
 
     fn any_place() -> impl Strategy<Value = LogPosition> {
         let seen = (T..T + MINUTE, any::<u32>(), proptest::option::of(0u64..1 << 40));
-        let seen = seen.prop_map(|(at, counter, first)| Seen { at, counter, first });
+        let seen = seen.prop_map(|(at, counter, first)| SeenEnd { at, counter, first });
         let seen = proptest::option::of(seen);
         (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| LogPosition { id, created, seen })
     }

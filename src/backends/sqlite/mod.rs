@@ -33,7 +33,7 @@ pub use sink::SqliteSink;
 pub use source::SqliteSource;
 pub use store::SqliteStore;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::backends::Registration;
 use crate::model::Backend;
@@ -49,3 +49,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     raw: None,
     events: None,
 };
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

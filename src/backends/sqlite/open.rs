@@ -15,26 +15,25 @@ use crate::error::{Error, Fault, Result};
 pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
     check_path(&options.path)?;
     let file = options.file();
+    let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
     match fs::metadata(&file) {
-        Ok(meta) if !meta.is_file() => Err(Error::refused(format!(
-            "open {}: it is not a file; `path` must be the directory that holds sqlite.db",
-            file.display()
-        ))),
-        Ok(_) => {
-            check_header(&file)?;
-            Ok(Some(Reader::new(&file, options.busy_timeout, role == Role::Sink)))
+        Ok(meta) if !meta.is_file() => {
+            Err(refused("it is not a file; `path` must be the directory that holds sqlite.db"))
         }
+        Ok(_) => match Watch::new(&file).signature() {
+            Ok(signature) if signature.is_database() => {
+                Ok(Some(Reader::new(&file, options.busy_timeout, role == Role::Sink)))
+            }
+            Ok(_) => Err(refused("the file is not a SQLite database, or it is encrypted")),
+            Err(error) => Err(refused("driftless may not read it").because(error)),
+        },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
             Role::Sink => Ok(None),
-            Role::Source => Err(Error::refused(format!(
-                "open {}: there is no such file; `path` must be the directory that holds sqlite.db, usually \
-                 <data_dir>/backend",
-                file.display()
-            ))),
+            Role::Source => Err(refused(
+                "there is no such file; `path` must be the directory that holds sqlite.db, usually <data_dir>/backend",
+            )),
         },
-        Err(error) => {
-            Err(Error::refused(format!("open {}: driftless has no access to it", file.display())).because(error))
-        }
+        Err(error) => Err(refused("driftless has no access to it").because(error)),
     }
 }
 
@@ -47,42 +46,27 @@ pub fn locate_early(options: &Options, role: Role) -> Result<Option<Reader>> {
     }
 }
 
-/// Fails if `path` is Teleport's data directory, a file, or the directory with the identity of the Teleport process.
+/// Rejects three wrong values of `path`: a file, Teleport's data directory, and its subdirectory `proc`, which holds
+/// the identity of the Teleport process.
 fn check_path(path: &Path) -> Result<()> {
+    let wrong = |why: String| Err(Error::config(format!("cannot open {}: {why}", path.display())));
     let meant = path.join("backend");
     if meant.join("sqlite.db").is_file() {
-        return Err(Error::config(format!(
-            "open {}: this is Teleport's data directory; its backend is {}, which is probably the path that was meant",
-            path.display(),
+        return wrong(format!(
+            "this is Teleport's data directory; its backend is {}, which is probably the path that was meant",
             meant.display()
-        )));
+        ));
     }
     if path.is_file() {
-        let directory = path.parent().unwrap_or(path);
-        return Err(Error::config(format!(
-            "open {}: `path` must be a directory, not a file; {} was probably meant",
-            path.display(),
-            directory.display()
-        )));
+        let directory = path.parent().unwrap_or(path).display();
+        return wrong(format!("`path` must be a directory, not a file; {directory} was probably meant"));
     }
     let real = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     if real.file_name().is_some_and(|name| name == "proc") {
-        return Err(Error::config(format!(
-            "open {}: it holds the identity of the Teleport process, which must never be copied; the backend is {}",
-            path.display(),
+        return wrong(format!(
+            "it holds the identity of the Teleport process, which must never be copied; the backend is {}",
             real.with_file_name("backend").display()
-        )));
+        ));
     }
     Ok(())
-}
-
-fn check_header(file: &Path) -> Result<()> {
-    let signature = Watch::new(file).look().map_err(|error| {
-        Error::refused(format!("open {}: driftless may not read it", file.display())).because(error)
-    })?;
-    if signature.is_database() {
-        Ok(())
-    } else {
-        Err(Error::refused(format!("open {}: the file is not a SQLite database, or it is encrypted", file.display())))
-    }
 }

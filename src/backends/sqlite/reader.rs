@@ -22,17 +22,18 @@
 //! between our look at `-wal` and SQLite's lock a few microseconds later. Then we create an empty `-wal`, which SQLite
 //! treats like a missing one.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
 use super::fault::fault;
+use super::lock;
 use super::watch::{FileId, Signature, Watch, beside};
 use crate::error::{Error, Fault, Result};
 
@@ -53,15 +54,15 @@ type Tables = (bool, bool, &'static str);
 
 struct State {
     watch: Watch,
-    /// The tables of a file, with the schema cookie that it had then. Looking for tables takes a lock, so the reader
-    /// looks again only if the cookie has changed.
+    /// The cached tables of a file, with its schema cookie (SQLite's schema version). Querying the tables takes a lock,
+    /// so the reader repeats the query only if the cookie has changed.
     tables: Option<(FileId, [u8; 4], Tables)>,
     kept: Vec<(FileId, Connection)>,
 }
 
-/// A read transaction, and what it has found out about the file.
+/// An open read transaction, with the state of the file and the tables that it has.
 pub struct View<'a> {
-    /// A connection in a transaction of its own.
+    /// The connection on which the read transaction is open.
     pub connection: &'a Connection,
     /// The file's signature just before the transaction began.
     pub before: &'a Signature,
@@ -89,12 +90,8 @@ impl Reader {
     /// Creates a reader of the database `file`, but opens nothing yet. `busy`: how long to wait for a lock. `ours`: the
     /// file is a sink.
     pub fn new(file: &Path, busy: Duration, ours: bool) -> Self {
-        Self {
-            file: file.to_owned(),
-            busy,
-            ours,
-            state: Mutex::new(State { watch: Watch::new(file), tables: None, kept: Vec::new() }),
-        }
+        let state = Mutex::new(State { watch: Watch::new(file), tables: None, kept: Vec::new() });
+        Self { file: file.to_owned(), busy, ours, state }
     }
 
     pub fn file(&self) -> &Path {
@@ -102,9 +99,9 @@ impl Reader {
     }
 
     /// Reads the file's current signature, without a lock on the database.
-    pub fn look(&self) -> Result<Signature> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.watch.look().map_err(|error| Error::transient(format!("open {}", self.file.display())).because(error))
+    pub fn signature(&self) -> Result<Signature> {
+        let signature = lock(&self.state).watch.signature();
+        signature.map_err(|error| Error::transient(format!("cannot open {}", self.file.display())).because(error))
     }
 
     /// Runs `f` in one read transaction. If a writer opens or closes the file meanwhile, `f` may run again. Blocks. `f`
@@ -112,12 +109,12 @@ impl Reader {
     pub fn read<T>(&self, attempt: &str, mut f: impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
         let begun = Instant::now();
         loop {
-            let before = self.look()?;
+            let before = self.signature()?;
             let result = self.read_once(&before, attempt, &mut f);
             // A writer that opens or closes a WAL database creates or removes the files beside it one by one. A read in
             // between may fail, and the next try succeeds.
-            let passing = before.is_wal() && result.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
-            if !passing || begun.elapsed() >= self.busy {
+            let retry = before.is_wal() && result.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
+            if !retry || begun.elapsed() >= self.busy {
                 return result;
             }
             thread::sleep(Duration::from_millis(1));
@@ -126,15 +123,15 @@ impl Reader {
 
     fn read_once<T>(&self, before: &Signature, attempt: &str, f: &mut impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
         let open_mode = self.open_mode(before)?;
-        let mark = self.mark(before);
+        let fingerprint = self.fingerprint(before);
         let connection = self.connection(before, &open_mode, attempt)?;
         let result = self.transact(&connection, before, attempt, f);
         // The result of a read without locks counts only if no writer has opened the file meanwhile.
-        if matches!(open_mode, OpenMode::Immutable) && self.mark(&self.look()?) != mark {
-            return Err(Error::transient(format!("{attempt}: another process has just opened the file")));
+        if matches!(open_mode, OpenMode::Immutable) && self.fingerprint(&self.signature()?) != fingerprint {
+            return Err(Error::transient(format!("cannot {attempt}: another process has just opened the file")));
         }
         if !before.is_wal() && result.as_ref().err().is_none_or(|error| error.fault() != Fault::Transient) {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = lock(&self.state);
             if state.kept.len() < KEPT {
                 state.kept.push((before.file, connection));
             }
@@ -144,7 +141,7 @@ impl Reader {
 
     fn connection(&self, before: &Signature, open_mode: &OpenMode, attempt: &str) -> Result<Connection> {
         if !before.is_wal() {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = lock(&self.state);
             state.kept.retain(|(file, _)| *file == before.file);
             if let Some((_, connection)) = state.kept.pop() {
                 return Ok(connection);
@@ -163,13 +160,13 @@ impl Reader {
         let mut connection = Connection::open_with_flags(uri(&self.file, query), flags)?;
         // SQLite's own busy handler soon sleeps for 25 ms or more at a time. But if one commit follows another at once,
         // the file is free for only a few hundred microseconds between them. So the reader must try more often.
-        let (patience, mut begun) = (self.busy, Instant::now());
+        let (timeout, mut begun) = (self.busy, Instant::now());
         connection.busy_handler(Some(move |tried: i32| {
             if tried == 0 {
                 begun = Instant::now();
             }
             thread::sleep(if tried < QUICK_TRIES { Duration::from_micros(100) } else { Duration::from_millis(1) });
-            begun.elapsed() < patience
+            begun.elapsed() < timeout
         }))?;
         Ok(connection)
     }
@@ -183,22 +180,20 @@ impl Reader {
         }
         let log = fs::metadata(beside(&self.file, "-wal")).map(|meta| meta.len()).ok();
         let index = fs::metadata(beside(&self.file, "-shm")).is_ok();
+        let not_now = |why: &str| Err(Error::transient(format!("cannot read {}: {why}", self.file.display())));
         match (log, index) {
             (Some(_), true) => Ok(OpenMode::Shared),
             (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
-            (None, _) | (Some(0), false) => {
-                Err(Error::transient(format!("read {}: another process has just closed it", self.file.display())))
-            }
-            (Some(_), false) => Err(Error::transient(format!(
-                "read {}: its write-ahead log has content but no index (-shm), which only a writer can create; start \
-                 Teleport, or run `sqlite3 sqlite.db 'select 1 from kv'` once",
-                self.file.display()
-            ))),
+            (None, _) | (Some(0), false) => not_now("another process has just closed it"),
+            (Some(_), false) => not_now(
+                "its write-ahead log has content but no index (-shm), which only a writer can create; start Teleport, \
+                 or run `sqlite3 sqlite.db 'select 1 from kv'` once",
+            ),
         }
     }
 
     fn tables(&self, connection: &Connection, inside: &Signature) -> rusqlite::Result<Tables> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let Some(schema) = inside.schema() else { return tables(connection) };
         if let Some((file, known, found)) = state.tables
             && (file, known) == (inside.file, schema)
@@ -217,22 +212,22 @@ impl Reader {
         attempt: &str,
         f: &mut impl FnMut(&View<'_>) -> Result<T>,
     ) -> Result<T> {
+        let failed = |error| fault(attempt, error);
         // The transaction only reads: dropping it rolls back and releases every lock.
-        let transaction = connection.unchecked_transaction().map_err(|error| fault(attempt, error))?;
-        // The first statement takes the lock. So the signature that follows is of committed data.
+        let transaction = connection.unchecked_transaction().map_err(failed)?;
+        // The first statement takes the lock. So the signature that is read next describes committed data.
         transaction
             .prepare_cached("select 1 from sqlite_schema limit 1")
             .and_then(|mut statement| statement.exists([]))
-            .map_err(|error| fault(attempt, error))?;
-        let inside = self.look()?;
-        let (has_kv, has_events, revision) =
-            self.tables(&transaction, &inside).map_err(|error| fault(attempt, error))?;
+            .map_err(failed)?;
+        let inside = self.signature()?;
+        let (has_kv, has_events, revision) = self.tables(&transaction, &inside).map_err(failed)?;
         f(&View { connection: &transaction, before, inside, has_kv, has_events, revision })
     }
 
     /// Returns what must not change during a read without locks: the file's signature, its size and its modification
     /// time, and whether its write-ahead log has content.
-    fn mark(&self, signature: &Signature) -> (Signature, Option<(u64, Option<SystemTime>)>, bool) {
+    fn fingerprint(&self, signature: &Signature) -> (Signature, Option<(u64, Option<SystemTime>)>, bool) {
         let is_logged = fs::metadata(beside(&self.file, "-wal")).is_ok_and(|meta| meta.len() > 0);
         let file = fs::metadata(&self.file).ok().map(|meta| (meta.len(), meta.modified().ok()));
         (signature.clone(), file, is_logged)
@@ -260,16 +255,8 @@ fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
 
 /// Returns the URI of `file` for SQLite, with the parameters `query` (<https://www.sqlite.org/uri.html>).
 pub fn uri(file: &Path, query: &str) -> String {
-    let mut uri = String::from("file:");
-    for &byte in file.as_os_str().as_bytes() {
-        match byte {
-            b'/' | b'.' | b'-' | b'_' | b'~' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => uri.push(char::from(byte)),
-            _ => write!(uri, "%{byte:02X}").expect("writing to a string does not fail"),
-        }
-    }
-    uri.push('?');
-    uri.push_str(query);
-    uri
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
+    format!("file:{}?{query}", percent_encode(file.as_os_str().as_bytes(), ESCAPED))
 }
 
 #[cfg(test)]

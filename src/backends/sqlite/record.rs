@@ -8,7 +8,7 @@
 //! lane can no longer commit. A lane that no longer exists keeps its row, so that its epoch does not restart from 0 if
 //! the lane returns.
 
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Params, params};
 
 use super::fault::fault;
 use crate::error::{Error, Result};
@@ -28,10 +28,9 @@ pub(super) struct Lane {
 /// Reads the record of a stream, if there is one.
 pub fn inspect(connection: &Connection, stream: &StreamId) -> Result<Option<StreamRecord>> {
     let attempt = format!("read the record of stream {stream}");
-    let failed = |error| fault(&attempt, error);
     let first: Option<u16> = connection
         .query_row("select min(lane) from driftless_lane where stream = ?1", [stream.as_str()], |row| row.get(0))
-        .map_err(failed)?;
+        .map_err(|error| fault(&attempt, error))?;
     let Some(first) = first else { return Ok(None) };
     let Some(head) = lane(connection, stream, first)? else { return Ok(None) };
     let mut lanes = Vec::new();
@@ -41,24 +40,18 @@ pub fn inspect(connection: &Connection, stream: &StreamId) -> Result<Option<Stre
             Some(found) => LaneRecord {
                 epoch: found.epoch,
                 number: found.number,
-                beat: 0,
+                heartbeat: 0,
                 checkpoint: checkpoint(connection, stream, number)?,
             },
         });
     }
-    Ok(Some(StreamRecord {
-        format: StreamRecord::FORMAT,
-        owner: Owner(head.owner),
-        scope: head.scope,
-        foreign: head.foreign,
-        lanes,
-    }))
+    let Lane { owner, scope, foreign, .. } = head;
+    Ok(Some(StreamRecord { format: StreamRecord::FORMAT, owner: Owner(owner), scope, foreign, lanes }))
 }
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
 pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
-    let attempt = format!("claim lane {} of stream {}", claim.lane, claim.stream);
-    let failed = |error| fault(&attempt, error);
+    let attempt = claim.to_string();
     let stream = claim.stream.as_str();
     let found = admit(connection, claim, &attempt)?;
     let state = match &found {
@@ -70,46 +63,36 @@ pub fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
     ledger::admit(claim, state)?;
     let lanes: Option<u16> = connection
         .query_row("select max(lanes) from driftless_lane where stream = ?1", [stream], |row| row.get(0))
-        .map_err(failed)?;
+        .map_err(|error| fault(&attempt, error))?;
     if let Some(old) = lanes.filter(|lanes| *lanes != claim.scope.lanes) {
         divide(connection, claim, old).map_err(|error| error.during(&attempt))?;
     }
-    connection
-        .execute(
-            "insert into driftless_lane (stream, lane, format, owner, layout, extent, lanes, is_foreign, epoch, number) \
-             values (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, 1, 0) \
-             on conflict do update set epoch = epoch + 1, owner = excluded.owner, extent = excluded.extent, \
-             format = excluded.format, is_foreign = max(is_foreign, excluded.is_foreign)",
-            params![
-                stream,
-                claim.lane,
-                StreamRecord::FORMAT,
-                claim.owner.0,
-                claim.scope.layout,
-                claim.scope.extent,
-                claim.scope.lanes,
-                claim.foreign
-            ],
-        )
-        .map_err(failed)?;
+    let sql = "insert into driftless_lane (stream, lane, format, owner, layout, extent, lanes, is_foreign, epoch, \
+               number) values (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, 1, 0) \
+               on conflict do update set epoch = epoch + 1, owner = excluded.owner, extent = excluded.extent, \
+               format = excluded.format, is_foreign = max(is_foreign, excluded.is_foreign)";
+    let Scope { layout, extent, lanes } = &claim.scope;
+    let values = params![stream, claim.lane, StreamRecord::FORMAT, claim.owner.0, layout, extent, lanes, claim.foreign];
+    execute(connection, &attempt, sql, values)?;
     let taken = lane(connection, &claim.stream, claim.lane)?;
-    let taken = taken.ok_or_else(|| Error::bug(format!("{attempt}: the row that was just written is missing")))?;
+    let taken =
+        taken.ok_or_else(|| Error::bug(format!("cannot {attempt}: the row that was just written is missing")))?;
     let checkpoint = checkpoint(connection, &claim.stream, claim.lane)?;
-    Ok(LaneRecord { epoch: taken.epoch, number: taken.number, beat: 0, checkpoint })
+    Ok(LaneRecord { epoch: taken.epoch, number: taken.number, heartbeat: 0, checkpoint })
 }
 
-/// Marks every lane of every stream as [`StreamMark::Replaced`]: its items are gone from the destination, although its
-/// checkpoint is still there.
-pub fn replaced(connection: &Connection) -> Result<()> {
+/// Adds the mark [`StreamMark::Replaced`] to every lane of every stream. The mark says that the destination has lost
+/// its items, but still has the checkpoints.
+pub fn mark_replaced(connection: &Connection) -> Result<()> {
     let text = "insert into driftless_checkpoint (stream, lane, partition, position) \
         select stream, lane, ?1, ?2 from driftless_lane where true on conflict do nothing";
     let mark = (StreamMark::Replaced.to_string(), Position::End.to_string());
-    connection.execute(text, mark).map(drop).map_err(|error| fault("record that all items are gone", error))
+    execute(connection, "record that all items are gone", text, mark).map(drop)
 }
 
-/// Reads the current record of the claimed lane, if there is one. Fails if the destination belongs to another stream,
-/// unless it is a sibling or [`Claim::foreign`] is set. Also fails if the stream began with other backends, layouts or
-/// prefixes.
+/// Checks whether a claim is allowed, and returns the lane's current record, if there is one. Fails if the stream began
+/// with other backends, layouts or prefixes. Also fails if another stream writes to this destination, with two
+/// exceptions: [`Claim::foreign`] is set, or both streams are slices (shares of the keys) of one pipeline.
 ///
 /// # Errors
 /// Config.
@@ -122,7 +105,8 @@ pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
     let other = others.iter().find(|other| !Slice::are_siblings(other, claim.stream.as_str()));
     if let (Some(other), false) = (other, claim.foreign) {
         return Err(Error::config(format!(
-            "{attempt}: the destination belongs to stream {other}; give this pipeline that name, or another destination"
+            "cannot {attempt}: the destination belongs to stream {other}; give this pipeline that name, or another \
+             destination"
         )));
     }
     let found = lane(connection, &claim.stream, claim.lane)?;
@@ -135,27 +119,20 @@ pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
 /// Changes the number of lanes from `old` to that of the claim. Starts every new lane at the frontier of the old lanes,
 /// and fences all old writers.
 fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
-    let failed = |error| fault("change the number of lanes", error);
+    const ATTEMPT: &str = "change the number of lanes";
     let stream = claim.stream.as_str();
     let passed: Vec<Checkpoint> =
         (0..old).map(|lane| checkpoint(connection, &claim.stream, lane)).collect::<Result<_>>()?;
     let passed = Checkpoint::meet(&passed);
-    connection
-        .execute(
-            "update driftless_lane set epoch = epoch + 1, owner = '', lanes = ?2 where stream = ?1",
-            params![stream, claim.scope.lanes],
-        )
-        .map_err(failed)?;
-    connection.execute("delete from driftless_checkpoint where stream = ?1", [stream]).map_err(failed)?;
-    let scope = &claim.scope;
-    for lane in 0..claim.scope.lanes {
-        connection
-            .execute(
-                "insert into driftless_lane (stream, lane, format, owner, layout, extent, lanes, is_foreign, epoch, number) \
-                 values (?1, ?2, ?3, '', ?4, ?5, ?6, ?7, 0, 0) on conflict do nothing",
-                params![stream, lane, StreamRecord::FORMAT, scope.layout, scope.extent, scope.lanes, claim.foreign],
-            )
-            .map_err(failed)?;
+    let Scope { layout, extent, lanes } = &claim.scope;
+    let sql = "update driftless_lane set epoch = epoch + 1, owner = '', lanes = ?2 where stream = ?1";
+    execute(connection, ATTEMPT, sql, params![stream, lanes])?;
+    execute(connection, ATTEMPT, "delete from driftless_checkpoint where stream = ?1", [stream])?;
+    let sql = "insert into driftless_lane (stream, lane, format, owner, layout, extent, lanes, is_foreign, epoch, \
+               number) values (?1, ?2, ?3, '', ?4, ?5, ?6, ?7, 0, 0) on conflict do nothing";
+    for lane in 0..*lanes {
+        let values = params![stream, lane, StreamRecord::FORMAT, layout, extent, lanes, claim.foreign];
+        execute(connection, ATTEMPT, sql, values)?;
         for (partition, position) in passed.iter() {
             move_to(connection, &claim.stream, lane, partition, position)?;
         }
@@ -163,36 +140,30 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
     Ok(())
 }
 
-/// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`. `given`: the
-/// highest commit number that the writer has received. Returns `Landed` if the commit was already applied, so that
-/// nothing is left to do.
+/// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`.
+/// `highest_sent`: the highest commit number that the writer has received. Returns `Landed` if the commit was already
+/// applied, so that nothing is left to do.
 pub fn raise_number(
     connection: &Connection,
     stream: &StreamId,
     lane: u16,
     epoch: u64,
     number: u64,
-    given: u64,
+    highest_sent: u64,
 ) -> Result<CommitState> {
-    let attempt = format!("commit {number} on lane {lane} of stream {stream}");
-    let before = number.checked_sub(1).ok_or_else(|| Error::bug(format!("{attempt}: commits are counted from 1")))?;
-    let raised = connection
-        .prepare_cached(
-            "update driftless_lane set number = ?4 where stream = ?1 and lane = ?2 and epoch = ?3 and number = ?5",
-        )
-        .and_then(|mut statement| {
-            let (epoch, number, before) = (epoch.cast_signed(), number.cast_signed(), before.cast_signed());
-            statement.execute(params![stream.as_str(), lane, epoch, number, before])
-        })
-        .map_err(|error| fault(&attempt, error))?;
-    if raised == 1 {
+    let attempt = format!("apply commit {number} on lane {lane} of stream {stream}");
+    let bug = |what: &str| Error::bug(format!("cannot {attempt}: {what}"));
+    let before = number.checked_sub(1).ok_or_else(|| bug("commits are counted from 1"))?;
+    let sql = "update driftless_lane set number = ?4 where stream = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
+    let values = (stream.as_str(), lane, epoch.cast_signed(), number.cast_signed(), before.cast_signed());
+    if execute(connection, &attempt, sql, values)? == 1 {
         return Ok(CommitState::Next);
     }
     match self::lane(connection, stream, lane)? {
         Some(found) if found.epoch == epoch => {
-            match CommitState::of(found.number, number, given).map_err(|error| error.during(&attempt))? {
+            match CommitState::of(found.number, number, highest_sent).map_err(|error| error.during(&attempt))? {
                 CommitState::Landed => Ok(CommitState::Landed),
-                CommitState::Next => Err(Error::bug(format!("{attempt}: the lane's record was not updated"))),
+                CommitState::Next => Err(bug("the lane's record was not updated")),
             }
         }
         _ => Err(superseded(&attempt)),
@@ -208,7 +179,7 @@ pub fn still_ours(connection: &Connection, stream: &StreamId, lane: u16, epoch: 
 }
 
 fn superseded(attempt: &str) -> Error {
-    Error::fenced(format!("{attempt}: another process has claimed the lane"))
+    Error::fenced(format!("cannot {attempt}: another process has claimed the lane"))
 }
 
 /// Sets the position of one partition in the lane's checkpoint.
@@ -219,49 +190,40 @@ pub fn move_to(
     partition: &PartitionId,
     position: &Position,
 ) -> Result<()> {
-    connection
-        .prepare_cached(
-            "insert into driftless_checkpoint (stream, lane, partition, position) values (?1, ?2, ?3, ?4) \
-             on conflict do update set position = excluded.position",
-        )
-        .and_then(|mut statement| {
-            statement.execute(params![stream.as_str(), lane, partition.as_str(), position.to_string()])
-        })
-        .map_err(|error| fault("write a checkpoint", error))?;
-    Ok(())
+    let sql = "insert into driftless_checkpoint (stream, lane, partition, position) values (?1, ?2, ?3, ?4) \
+               on conflict do update set position = excluded.position";
+    let values = (stream.as_str(), lane, partition.as_str(), position.to_string());
+    execute(connection, "write a checkpoint", sql, values).map(drop)
 }
 
 /// Removes one partition from the lane's checkpoint.
 pub fn forget(connection: &Connection, stream: &StreamId, lane: u16, partition: &PartitionId) -> Result<()> {
-    connection
-        .prepare_cached("delete from driftless_checkpoint where stream = ?1 and lane = ?2 and partition = ?3")
-        .and_then(|mut statement| statement.execute(params![stream.as_str(), lane, partition.as_str()]))
-        .map_err(|error| fault("forget a partition", error))?;
-    Ok(())
+    let sql = "delete from driftless_checkpoint where stream = ?1 and lane = ?2 and partition = ?3";
+    execute(connection, "forget a partition", sql, params![stream.as_str(), lane, partition.as_str()]).map(drop)
+}
+
+/// Runs a statement, and returns how many rows it has changed.
+pub fn execute(connection: &Connection, attempt: &str, sql: &str, values: impl Params) -> Result<usize> {
+    let changed = connection.prepare_cached(sql).and_then(|mut statement| statement.execute(values));
+    changed.map_err(|error| fault(attempt, error))
 }
 
 fn lane(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Option<Lane>> {
     let attempt = format!("read the record of lane {lane} of stream {stream}");
-    let found = connection
-        .prepare_cached(
-            "select owner, layout, extent, lanes, is_foreign, epoch, number, format from driftless_lane \
-             where stream = ?1 and lane = ?2",
-        )
-        .and_then(|mut statement| {
-            statement
-                .query_row(params![stream.as_str(), lane], |row| {
-                    let scope = Scope { layout: row.get(1)?, extent: row.get(2)?, lanes: row.get(3)? };
-                    let (epoch, number): (i64, i64) = (row.get(5)?, row.get(6)?);
-                    let (epoch, number) = (epoch.cast_unsigned(), number.cast_unsigned());
-                    let lane = Lane { owner: row.get(0)?, scope, foreign: row.get(4)?, epoch, number };
-                    Ok((lane, row.get::<_, u32>(7)?))
-                })
-                .optional()
-        })
-        .map_err(|error| fault(&attempt, error))?;
-    match found {
+    let failed = |error| fault(&attempt, error);
+    let sql = "select owner, layout, extent, lanes, is_foreign, epoch, number, format from driftless_lane \
+               where stream = ?1 and lane = ?2";
+    let mut statement = connection.prepare_cached(sql).map_err(failed)?;
+    let found = statement.query_row(params![stream.as_str(), lane], |row| {
+        let scope = Scope { layout: row.get(1)?, extent: row.get(2)?, lanes: row.get(3)? };
+        let (epoch, number): (i64, i64) = (row.get(5)?, row.get(6)?);
+        let (epoch, number) = (epoch.cast_unsigned(), number.cast_unsigned());
+        let lane = Lane { owner: row.get(0)?, scope, foreign: row.get(4)?, epoch, number };
+        Ok((lane, row.get::<_, u32>(7)?))
+    });
+    match found.optional().map_err(failed)? {
         Some((_, format)) if format > StreamRecord::FORMAT => Err(Error::config(format!(
-            "{attempt}: it was written by a newer driftless (format {format}); use that version"
+            "cannot {attempt}: it was written by a newer driftless (format {format}); use that version"
         ))),
         found => Ok(found.map(|(lane, _)| lane)),
     }

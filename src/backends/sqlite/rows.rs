@@ -28,7 +28,7 @@ impl Rows {
     pub fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
         let cell = |index| row.get_ref(index).map_err(|error| fault(attempt, error));
         let ValueRef::Text(key) = cell(0)? else {
-            return Err(Error::corrupt(format!("{attempt}: a key of table kv is not text")));
+            return Err(Error::corrupt(format!("cannot {attempt}: a key of table kv is not text")));
         };
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
@@ -39,14 +39,14 @@ impl Rows {
     }
 
     /// Adds the delete of a key that has no row any more.
-    pub fn add_gone(&mut self, key: &[u8]) {
+    pub fn add_delete(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         let end = self.bytes.len();
         self.entries.push(Entry { key_end: end, end, op: Op::Delete, at: 0 });
     }
 
     /// Sets the commit time of the entry that was added last.
-    pub fn date(&mut self, at: Micros) {
+    pub fn set_commit_time(&mut self, at: Micros) {
         if let Some(entry) = self.entries.last_mut() {
             entry.at = at;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::backends::endpoint::{Endpoint, Settings, Side, SourceTraits, Wanted, settings_of};
+use crate::backends::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 use crate::backends::sqlite::{BACKEND, Journal, Options, Sync, endpoint};
 use crate::error::Result;
 use crate::model::{Backend, Layout};
@@ -47,7 +47,7 @@ impl Settings for Options {
         settings_of(other) == Some(self)
     }
 
-    fn same_place(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         let other = settings_of::<Self>(other)?;
         (canonical(&self.path) == canonical(&other.path)).then_some("SQLite file")
     }
@@ -60,7 +60,7 @@ impl Settings for Options {
         vec![("path", self.path.display().to_string().into())]
     }
 
-    fn open(&self, _: &Wanted<'_>, side: Side) -> Result<Endpoint> {
+    fn open(&self, _: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
         endpoint::open(self, side)
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! This sink needs no heartbeat: while an owner has a transaction open, no other process can write, or claim the lane.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
@@ -40,7 +40,7 @@ impl SqliteSink {
     pub fn open(options: &Options) -> Result<Self> {
         if options.journal == Some(Journal::Off) {
             return Err(Error::config(
-                "open `dst`: a copy must be able to undo failed commits; set `journal` to DELETE or WAL, not OFF",
+                "cannot open `dst`: with `journal` OFF, SQLite cannot undo failed commits; set it to DELETE or WAL",
             ));
         }
         locate_early(options, Role::Sink)?;
@@ -49,7 +49,7 @@ impl SqliteSink {
 }
 
 impl Sink for SqliteSink {
-    crate::without!(attach_source, beat, prepare, lost, settle);
+    crate::without!(attach_source, heartbeat, prepare, lost, settle);
 
     fn limits(&self) -> Limits {
         // LIMIT: large enough that thousands of rows share one fsync. Small enough that the changes of a commit take
@@ -73,7 +73,7 @@ impl Sink for SqliteSink {
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
-            let (taken, connection) = take(&options, &claim)?;
+            let (taken, connection) = claim_lane(&options, &claim)?;
             let writer = SqliteWriter::start(&options, &claim, &taken, connection)?;
             Ok((taken, Box::new(writer) as Box<dyn Writer>))
         }))
@@ -119,17 +119,18 @@ fn forget(options: &Options, stream: &StreamId, seen: &StreamRecord) -> Result<(
     transaction.commit().map_err(failed)
 }
 
-fn take(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connection)> {
-    let attempt = &format!("claim lane {} of stream {}", claim.lane, claim.stream);
+fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connection)> {
+    let attempt = &claim.to_string();
     locate(options, Role::Sink)?;
     make_file(options)?;
     let mut connection = connect(options, attempt)?;
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
-        .map_err(|error| fault(&format!("{attempt}: take the write lock of {}", options.file().display()), error))?;
-    let made = schema::create(&transaction).map_err(|error| fault(&format!("{attempt}: create the tables"), error))?;
+        .map_err(|error| fault(&format!("take the write lock of {} to {attempt}", options.file().display()), error))?;
+    let made =
+        schema::create(&transaction).map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
     if made {
-        record::replaced(&transaction)?;
+        record::mark_replaced(&transaction)?;
     }
     let taken = record::claim(&transaction, claim)?;
     transaction.commit().map_err(|error| fault(attempt, error))?;
@@ -152,7 +153,7 @@ pub(super) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
 /// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both
 /// survive a power cut.
 fn make_file(options: &Options) -> Result<()> {
-    let failed = |what: &Path, error: io::Error| Error::refused(format!("create {}", what.display())).because(error);
+    let failed = |path: &Path, why: io::Error| Error::refused(format!("cannot create {}", path.display())).because(why);
     let file = options.file();
     if file.exists() {
         return Ok(());
@@ -171,10 +172,8 @@ fn make_file(options: &Options) -> Result<()> {
     }
     // A new file or directory survives a power cut only if its parent directory was synced.
     for directory in [Some(options.path.as_path()), options.path.parent()].into_iter().flatten() {
-        if fs::metadata(directory).is_ok() {
-            File::open(directory)
-                .and_then(|directory| directory.sync_all())
-                .map_err(|error| failed(directory, error))?;
+        if directory.exists() {
+            File::open(directory).and_then(|opened| opened.sync_all()).map_err(|error| failed(directory, error))?;
         }
     }
     Ok(())

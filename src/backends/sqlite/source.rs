@@ -1,5 +1,5 @@
-//! A SQLite backend as a source: the head, the pin (the head at which a first copy begins), and the proof that a tail
-//! can start at its position.
+//! A SQLite backend as a source. Reads the head, and pins the position at which a first copy begins. Before it opens a
+//! tail, it checks that no change after the tail's position is missing.
 //!
 //! A partition is one generation of the log: `sqlite/<file>/<generation>`. `<file>` is the inode and the creation time
 //! of the file, so a file that replaces the database has other partitions. A new generation begins after Teleport has
@@ -10,13 +10,12 @@
 //! `differ`.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
-use super::differ::{Differ, Digests, Keys, note};
-use super::events;
+use super::differ::{Differ, Digests, Keys, add_keys};
 use super::follow::{Feed, Follower};
-use super::log::{LogPosition, Seen, Verdict, judge};
+use super::log::{LogPosition, SeenEnd, Verdict, judge};
 use super::open::locate_early;
 use super::options::{Options, Role};
 use super::reader::Reader;
@@ -25,12 +24,13 @@ use super::store::{blocking, no_table};
 use super::tail::SqliteTail;
 use super::watch::{FileId, Signature};
 use super::writer::now;
+use super::{events, lock};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId, Position};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// What this process knows about the log.
+/// The state that a source shares with its tail.
 #[derive(Default)]
 pub(super) struct SourceState {
     pub(super) generation: u64,
@@ -44,57 +44,58 @@ pub(super) struct SourceState {
     pub(super) digests: Option<Digests>,
     /// With `events_off`: the row digests that the open tail compares the table with.
     followed: Weak<Keys>,
-    /// With `events_off`: whether a copy or a repair has read keys that have no digest. Then the tail must scan the
-    /// table again, even if nothing was committed.
+    /// With `events_off`: whether a first copy or a repair has read keys that the tail has not seen yet. Then the tail
+    /// must scan the table again, even if nothing was committed.
     pub(super) needs_pass: bool,
-    /// With `events_off`: the number of the newest scan (pass). `wanted` is the highest number that `head` returned.
+    /// With `events_off`: the number of the newest scan (pass).
     pub(super) started: u64,
-    pub(super) wanted: u64,
+    /// With `events_off`: the highest scan number that `head` has returned. The tail must keep scanning the table until
+    /// it has completed the scan with this number.
+    pub(super) requested: u64,
     /// With `events_off`: the file's signature at the last scan, and that scan's number. The scan is up to date until
     /// the signature changes.
     pub(super) settled: Option<(Signature, u64)>,
 }
 
-/// `SourceState`, shared by the source and its tail.
 #[derive(Clone)]
 pub(super) struct Shared(Arc<Mutex<SourceState>>);
 
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, SourceState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Adds the keys of `rows` to the digests of this source. See [`report_read`].
     fn report_read(&self, rows: &Rows) {
-        let mut known = self.lock();
-        let kept = known.digests.as_ref().map(|digests| Arc::clone(&digests.keys));
-        for keys in known.followed.upgrade().into_iter().chain(kept) {
-            known.needs_pass |= note(&keys, rows);
+        let mut state = self.lock();
+        let kept = state.digests.as_ref().map(|digests| Arc::clone(&digests.keys));
+        for keys in state.followed.upgrade().into_iter().chain(kept) {
+            state.needs_pass |= add_keys(&keys, rows);
         }
     }
 
-    /// Returns the digests of the pass with this number, for the tail of a source without a log. Fails if this process
-    /// does not have them.
+    /// With `events_off`: hands the tail the row digests from the table scan with the number `pass`. Fails if this
+    /// process does not have them.
     fn digests(&self, pass: u64) -> Result<Digests> {
-        let mut known = self.lock();
-        let digests = known.digests.take().filter(|digests| digests.pass == pass);
+        let mut state = self.lock();
+        let digests = state.digests.take().filter(|digests| digests.pass == pass);
         // Take and register the digests under one lock. Otherwise they would lack a row that another reader reads in
         // between.
         if let Some(digests) = &digests {
-            known.followed = Arc::downgrade(&digests.keys);
+            state.followed = Arc::downgrade(&digests.keys);
         }
-        drop(known);
+        drop(state);
         let why = "without events, driftless cannot tell which items were deleted since its checkpoint";
         digests.ok_or_else(|| self.position_lost(why))
     }
 
     /// Notes that the position was lost, and returns the error for it. `why`: the reason.
     pub(super) fn position_lost(&self, why: &str) -> Error {
-        let mut known = self.lock();
-        known.lost = true;
-        known.cursor = None;
-        known.head = None;
-        Error::position_lost(format!("follow a SQLite backend: {why}"))
+        let mut state = self.lock();
+        state.lost = true;
+        state.cursor = None;
+        state.head = None;
+        Error::position_lost(format!("cannot follow a SQLite backend: {why}"))
     }
 }
 
@@ -106,13 +107,13 @@ type WithoutLog = (PathBuf, Weak<Mutex<SourceState>>);
 static WITHOUT_LOG: Mutex<Vec<WithoutLog>> = Mutex::new(Vec::new());
 
 fn without_log() -> MutexGuard<'static, Vec<WithoutLog>> {
-    let mut sources = WITHOUT_LOG.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut sources = lock(&WITHOUT_LOG);
     sources.retain(|(_, source)| source.strong_count() > 0);
     sources
 }
 
-/// Reports rows that a store has read to all sources with `events_off` on `file`. The rows may be copied, so the tail
-/// must notice when they are deleted.
+/// Tells every source that follows `file` with `events_off` that a store has read `rows`. These rows may now be in the
+/// destination, so each tail must notice if they are deleted.
 pub(super) fn report_read(file: &Path, rows: &Rows) {
     let same = |(of, source): &WithoutLog| source.upgrade().filter(|_| of == file);
     let sources: Vec<_> = without_log().iter().filter_map(same).collect();
@@ -151,15 +152,15 @@ fn parse(partition: &PartitionId) -> Option<(&str, u64)> {
 }
 
 fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
-    let signature = reader.look()?;
+    let signature = reader.signature()?;
     let (known_cursor, known_generation) = {
-        let known = shared.lock();
-        if let Some((at, head)) = &known.head
+        let state = shared.lock();
+        if let Some((at, head)) = &state.head
             && *at == signature
         {
             return Ok(head.clone());
         }
-        (known.cursor, known.generation)
+        (state.cursor, state.generation)
     };
     let wall = now();
     let (file, last, verdict, stable) = reader.read("read the end of the log", |view| {
@@ -169,7 +170,7 @@ fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
         let verdict = match &known_cursor {
             Some((cursor, looked)) => {
                 let elapsed = looked.map(|at| at.elapsed().as_nanos().cast_signed());
-                judge(cursor, elapsed, &events::look(view, cursor, wall)?)
+                judge(cursor, elapsed, &events::log_state(view, cursor, wall)?)
             }
             None => Verdict::Continues,
         };
@@ -186,34 +187,34 @@ fn head(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
         None => Position::Start,
     };
     let head: Checkpoint = [(partition(file, generation), position)].into_iter().collect();
-    let mut known = shared.lock();
-    known.head =
-        (stable && verdict == Verdict::Continues && known.generation == generation).then(|| (signature, head.clone()));
+    let mut state = shared.lock();
+    state.head =
+        (stable && verdict == Verdict::Continues && state.generation == generation).then(|| (signature, head.clone()));
     Ok(head)
 }
 
 /// Returns the current end of the log as a position, which also holds the time of this read. Writes nothing.
 fn pin(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     let wall = now();
-    let (file, seen, last) = reader.read("pin the log", |view| {
+    let (file, seen, last) = reader.read("find the start position in the log", |view| {
         if !view.has_kv {
             return Err(no_table(reader));
         }
         // If the log is empty, the first event to come has the id 1.
         let first = events::first(view)?.map_or(1, |event| event.id);
-        let seen = Seen { at: wall, counter: view.inside.counter(), first: Some(first) };
+        let seen = SeenEnd { at: wall, counter: view.inside.counter(), first: Some(first) };
         Ok((view.before.file, seen, events::last(view)?))
     })?;
-    let mut known = shared.lock();
-    if std::mem::take(&mut known.lost) {
-        known.generation += 1;
+    let mut state = shared.lock();
+    if std::mem::take(&mut state.lost) {
+        state.generation += 1;
     }
-    known.cursor = None;
-    known.head = None;
+    state.cursor = None;
+    state.head = None;
     let cursor =
         last.map_or(LogPosition::BEFORE, |event| LogPosition { id: event.id, created: event.created, seen: None });
     let cursor = LogPosition { seen: Some(seen), ..cursor };
-    Ok([(partition(file, known.generation), Position::at(cursor.text()))].into_iter().collect())
+    Ok([(partition(file, state.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
 /// Returns the generation and the position at which a tail resumes: those of the newest generation in `from`.
@@ -230,52 +231,51 @@ fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, LogP
         return Err(shared.position_lost("the file was replaced by another one"));
     }
     let cursor = match position {
-        Position::Start | Position::End => LogPosition::BEFORE,
+        // Another generation has begun. The checkpoint does not name it, so its changes may be missing.
+        Position::End => {
+            let why = "the log has restarted, and the checkpoint has no position in the new log";
+            return Err(shared.position_lost(why));
+        }
+        Position::Start => LogPosition::BEFORE,
         Position::At { at, .. } if at.is_empty() => LogPosition::BEFORE,
         Position::At { at, .. } => LogPosition::parse(at)
-            .ok_or_else(|| Error::corrupt(format!("read the position {position}: it is not from a SQLite log")))?,
+            .ok_or_else(|| Error::corrupt(format!("cannot read position {position}: it is not from a SQLite log")))?,
     };
-    // `End` means that another generation has begun. The checkpoint does not name it, so its changes may be missing.
-    if *position == Position::End {
-        return Err(
-            shared.position_lost("the checkpoint is at the end of a log, and does not name the log that followed")
-        );
-    }
     Ok((generation, cursor))
 }
 
 /// Returns the head of a source with `events_off`: the number of a table scan that covers all commits so far.
 fn head_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
-    let signature = reader.look()?;
-    let mut known = shared.lock();
-    let pass = match &known.settled {
-        Some((settled, pass)) if *settled == signature && !known.needs_pass => *pass,
-        _ => known.started + 1,
+    let signature = reader.signature()?;
+    let mut state = shared.lock();
+    let pass = match &state.settled {
+        Some((settled, pass)) if *settled == signature && !state.needs_pass => *pass,
+        _ => state.started + 1,
     };
-    known.wanted = known.wanted.max(pass);
+    state.requested = state.requested.max(pass);
     let cursor = LogPosition { id: pass, ..LogPosition::BEFORE };
-    Ok([(partition(signature.file, known.generation), Position::at(cursor.text()))].into_iter().collect())
+    Ok([(partition(signature.file, state.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
-/// Pins a source without a log: reads the whole table, so that later passes can compare with it.
+/// Pins a source with `events_off`: reads the whole table and keeps its digests, for comparison with later scans.
 fn pin_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     let pass = shared.lock().started + 1;
-    let before = reader.look()?;
+    let before = reader.signature()?;
     let digests = Digests::take(reader, pass)?;
-    let mut known = shared.lock();
-    if std::mem::take(&mut known.lost) {
-        known.generation += 1;
+    let mut state = shared.lock();
+    if std::mem::take(&mut state.lost) {
+        state.generation += 1;
     }
-    known.started = pass;
-    known.settled = digests.signature.clone().map(|signature| (signature, pass));
-    known.digests = Some(digests);
-    let seen = Seen { at: now(), counter: before.counter(), first: None };
+    state.started = pass;
+    state.settled = digests.signature.clone().map(|signature| (signature, pass));
+    state.digests = Some(digests);
+    let seen = SeenEnd { at: now(), counter: before.counter(), first: None };
     let cursor = LogPosition { id: pass, seen: Some(seen), ..LogPosition::BEFORE };
-    Ok([(partition(before.file, known.generation), Position::at(cursor.text()))].into_iter().collect())
+    Ok([(partition(before.file, state.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
 impl Source for SqliteSource {
-    crate::without!(repin, kept, keep, concern, strained);
+    crate::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
@@ -297,7 +297,7 @@ impl Source for SqliteSource {
         Box::pin(async move {
             let fill = pool.batch_bytes();
             let feed = blocking(move || {
-                let file = reader.look()?.file;
+                let file = reader.signature()?.file;
                 let (generation, cursor) = resume(&from, file, &shared)?;
                 if options.events_off {
                     let digests = shared.digests(cursor.id)?;
@@ -306,7 +306,7 @@ impl Source for SqliteSource {
                 }
                 let follower = Follower::new(&options, shared, file, generation, cursor, fill);
                 // The tail's first read makes the same check. Here it reports a lost position before the tail starts.
-                follower.prove(&reader)?;
+                follower.check_position(&reader)?;
                 Ok(Box::new(follower) as Box<dyn Feed>)
             })
             .await?;

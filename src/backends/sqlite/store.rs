@@ -82,12 +82,13 @@ pub(super) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + 
     match tokio::task::spawn_blocking(f).await {
         Ok(result) => result,
         Err(error) if error.is_cancelled() => Err(Error::stopped()),
-        Err(error) => Err(Error::bug("run a statement on its own thread: the thread panicked").because(error)),
+        Err(error) => Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error)),
     }
 }
 
 pub(super) fn no_table(reader: &Reader) -> Error {
-    Error::refused(format!("read {}: it has no table kv, so it is not a Teleport backend", reader.file().display()))
+    let file = reader.file().display();
+    Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
 }
 
 impl Store for SqliteStore {
@@ -161,7 +162,7 @@ impl Page {
         let after = match after {
             Position::Start => None,
             Position::At { at, .. } => Some(at.to_vec()),
-            Position::End => return Err(Error::bug("scan table kv: the range was already read to its end")),
+            Position::End => return Err(Error::bug("cannot scan table kv: the range was already read to its end")),
         };
         Ok(Self { after, from, to })
     }
@@ -244,5 +245,5 @@ fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
 
 fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     // The error does not show the range's name, because the name contains keys.
-    bounds(name).ok_or_else(|| Error::corrupt("read a range in the checkpoint: it is not a range of a SQLite table"))
+    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of table kv"))
 }

@@ -17,12 +17,12 @@ use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
 
-/// The stream of a SQLite backend.
+/// Delivers the changes of a SQLite backend, which a thread of its own reads.
 pub struct SqliteTail {
     pool: Pool,
     empty: Sender<Batch>,
     filled: mpsc::Receiver<Result<Batch>>,
-    /// Whether the thread holds a batch.
+    /// Whether the reading thread has been given a batch to fill, and has not returned it yet.
     asked: bool,
     stop: Arc<AtomicBool>,
     shared: Shared,
@@ -37,7 +37,7 @@ impl SqliteTail {
         thread::Builder::new()
             .name("sqlite-tail".into())
             .spawn(move || run(feed, &asks, &answers, &stopped))
-            .map_err(|error| Error::transient("start the thread that follows a SQLite backend").because(error))?;
+            .map_err(|error| Error::transient("cannot start the thread that follows a SQLite file").because(error))?;
         Ok(Self { pool: pool.clone(), empty, filled, asked: false, stop, shared })
     }
 }
@@ -54,7 +54,7 @@ fn run(mut feed: Box<dyn Feed>, asks: &Receiver<Batch>, answers: &mpsc::Sender<R
 impl Tail for SqliteTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async move {
-            let ended = || Error::bug("follow a SQLite backend: its thread has ended");
+            let ended = || Error::bug("cannot follow a SQLite backend: its thread has ended");
             if !self.asked {
                 let batch = self.pool.take().await;
                 // The thread is idle, and the channel has room for one batch. So this fails only if the thread has
@@ -78,7 +78,7 @@ impl Drop for SqliteTail {
     fn drop(&mut self) {
         // ORDERING: Relaxed: no other memory depends on the flag.
         self.stop.store(true, Ordering::Relaxed);
-        // The tail's position grows old from now on, so the source must not compute its head from it.
+        // The tail no longer updates its position, so the source must not compute its head from that position.
         self.shared.lock().cursor = None;
     }
 }

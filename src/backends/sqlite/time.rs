@@ -20,8 +20,8 @@ pub const LAST: i128 = 253_402_300_800 * SECOND - 1;
 /// The first time with a year of four digits. Any earlier time is stored as this one.
 pub const FIRST: i128 = -62_167_219_200 * SECOND;
 
-/// Returns a time in the text form that the driver writes. `nanos`: nanoseconds since the Unix epoch. A time outside of
-/// the years 0000 to 9999 becomes the nearest one within them.
+/// Formats a time as Teleport's SQLite driver does. `nanos`: nanoseconds since the Unix epoch. The time is clamped to
+/// the years 0000 to 9999.
 pub fn format(nanos: i128) -> String {
     let civil = civil(nanos);
     format!("{} {}+00:00", civil.date(), civil.time())
@@ -38,7 +38,7 @@ fn civil(nanos: i128) -> DateTime {
     EPOCH.checked_add(SignedDuration::from_nanos_i128(nanos.clamp(FIRST, LAST))).expect("the bounds are dates")
 }
 
-/// Reads a time stored as TEXT; `None` if the driver would neither write nor read this form.
+/// Parses a time that is stored as TEXT. Returns `None` for a form that Teleport's SQLite driver does not accept.
 pub fn parse(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (date, mut rest) = text.split_at_checked(10)?;
@@ -51,7 +51,8 @@ pub fn parse(text: &[u8]) -> Option<i128> {
         rest = time_of_day(after, &mut clock)?;
     }
     let offset = zone(rest)?;
-    let midnight = DateTime::new(i16::try_from(year).ok()?, small(month)?, small(day)?, 0, 0, 0, 0).ok()?;
+    let (year, month, day) = (i16::try_from(year).ok()?, i8::try_from(month).ok()?, i8::try_from(day).ok()?);
+    let midnight = DateTime::new(year, month, day, 0, 0, 0, 0).ok()?;
     let midnight = midnight.duration_since(EPOCH).as_nanos();
     let [hour, minute, second, nanos] = clock;
     // A leap second is read as the first moment of the next minute, because Unix time has no leap seconds.
@@ -61,8 +62,8 @@ pub fn parse(text: &[u8]) -> Option<i128> {
     Some(midnight + (hour * 3600 + minute * 60 + second - offset) * SECOND + nanos)
 }
 
-/// Reads a time that is stored as a whole number, as the driver does: seconds, or milliseconds if the number is above
-/// 10^12.
+/// Reads a time that is stored as a whole number, as Teleport's SQLite driver does. The unit is seconds, or
+/// milliseconds if the number is above 10^12.
 pub fn from_integer(value: i64) -> i128 {
     let value = i128::from(value);
     if value.abs() > 1_000_000_000_000 { value * 1_000_000 } else { value * SECOND }
@@ -111,10 +112,6 @@ fn at(text: &str, index: usize) -> Option<u8> {
 fn number(text: &str, from: usize, digits: usize) -> Option<i128> {
     let digits = text.get(from..from + digits)?;
     if digits.bytes().all(|digit| digit.is_ascii_digit()) { digits.parse().ok() } else { None }
-}
-
-fn small(value: i128) -> Option<i8> {
-    i8::try_from(value).ok()
 }
 
 #[cfg(test)]

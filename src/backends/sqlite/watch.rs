@@ -15,22 +15,23 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::lock;
 
 /// Identifies a file by its inode and its creation time, whatever its path is. Device numbers change with a reboot, so
 /// they are left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {
     inode: u64,
-    born: u128,
+    created: u128,
 }
 
 impl FileId {
     fn of(meta: &Metadata) -> Self {
-        let born =
-            meta.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_nanos());
-        Self { inode: meta.ino(), born }
+        let since = meta.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        Self { inode: meta.ino(), created: since.map_or(0, |since| since.as_nanos()) }
     }
 }
 
@@ -41,7 +42,7 @@ pub fn file_id(path: &Path) -> Option<FileId> {
 
 impl std::fmt::Display for FileId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:x}-{:x}", self.inode, self.born)
+        write!(f, "{:x}-{:x}", self.inode, self.created)
     }
 }
 
@@ -94,8 +95,8 @@ impl Signature {
 pub struct Watch {
     path: PathBuf,
     index_path: PathBuf,
-    file: Option<((u64, u64), Arc<File>)>,
-    index: Option<((u64, u64), Arc<File>)>,
+    file: Option<(Key, Arc<File>)>,
+    index: Option<(Key, Arc<File>)>,
 }
 
 impl Watch {
@@ -105,16 +106,16 @@ impl Watch {
     }
 
     /// Reads the file's current signature. Takes two system calls in rollback modes and four in WAL mode, but no lock.
-    pub fn look(&mut self) -> io::Result<Signature> {
+    pub fn signature(&mut self) -> io::Result<Signature> {
         let meta = fs::metadata(&self.path)?;
-        let file = keep(&mut self.file, &self.path, &meta)?;
+        let file = cached_descriptor(&mut self.file, &self.path, &meta)?;
         let mut header = [0; 100];
         fill(file, &mut header)?;
         let mut signature = Signature { file: FileId::of(&meta), header, index: None, size_and_mtime: None };
         if signature.is_wal() {
             match fs::metadata(&self.index_path) {
                 Ok(meta) => {
-                    let file = keep(&mut self.index, &self.index_path, &meta)?;
+                    let file = cached_descriptor(&mut self.index, &self.index_path, &meta)?;
                     let mut index = [0; 96];
                     fill(file, &mut index)?;
                     signature.index = Some((meta.ino(), index));
@@ -137,13 +138,14 @@ pub fn beside(database: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
+/// The device and inode number of a file.
 type Key = (u64, u64);
 
 static FILES: LazyLock<Mutex<HashMap<Key, Arc<File>>>> = LazyLock::new(Mutex::default);
 
 /// Returns this process's shared descriptor of the file at `path`, and caches it in `slot`. `meta`: the file's current
 /// metadata, which shows whether the cached descriptor is stale.
-fn keep<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, meta: &Metadata) -> io::Result<&'a File> {
+fn cached_descriptor<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, meta: &Metadata) -> io::Result<&'a File> {
     let key = (meta.dev(), meta.ino());
     let kept = match slot.take().filter(|(kept, _)| *kept == key) {
         Some(kept) => kept,
@@ -154,7 +156,7 @@ fn keep<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, meta: &Metadata
 }
 
 fn descriptor(path: &Path, key: Key) -> io::Result<(Key, Arc<File>)> {
-    let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut files = lock(&FILES);
     if let Some(file) = files.get(&key) {
         return Ok((key, Arc::clone(file)));
     }

@@ -67,28 +67,28 @@ impl SqliteWriter {
             stream: claim.stream.clone(),
             lane: claim.lane,
             epoch: taken.epoch,
-            given: taken.number,
+            highest_sent: taken.number,
             checkpoint: taken.checkpoint.clone(),
             connection: Some(connection),
             open: false,
-            broken_at: None,
+            failed_commit: None,
             trimmed: None,
         };
         thread::Builder::new()
             .name(format!("sqlite-lane-{}", claim.lane))
             .spawn(move || writer.run(&inbox))
-            .map_err(|error| Error::transient("start the thread of a lane").because(error))?;
+            .map_err(|error| Error::transient("cannot start the thread of a lane").because(error))?;
         Ok(Self { requests })
     }
 
     fn request(&self, request: impl FnOnce(Answer) -> Request) -> Fut<'static, ()> {
         let (answer, wait) = oneshot::channel();
-        let gone = || Error::bug("write to a lane: its thread has ended");
+        let gone = || Error::bug("cannot write to a lane: its thread has ended");
         // The channel has room for more commits than may be under way, so it is full only if driftless has a bug.
         match self.requests.try_send(request(answer)) {
             Ok(()) => Box::pin(async move { wait.await.unwrap_or_else(|_| Err(gone())) }),
             Err(error) if error.is_full() => {
-                Box::pin(async { Err(Error::bug("write to a lane: more commits are under way than allowed")) })
+                Box::pin(async { Err(Error::bug("cannot write to a lane: more commits are under way than allowed")) })
             }
             Err(_) => Box::pin(async move { Err(gone()) }),
         }
@@ -112,15 +112,15 @@ struct WriterThread {
     lane: u16,
     epoch: u64,
     /// The highest commit number that this writer was given.
-    given: u64,
-    /// The lane's checkpoint in the file. A commit writes only positions that are beyond it.
+    highest_sent: u64,
+    /// The lane's checkpoint, as stored in the file. A commit writes only the positions that have advanced.
     checkpoint: Checkpoint,
     connection: Option<Connection>,
     file: Option<FileId>,
     /// Whether a transaction with staged changes is open.
     open: bool,
     /// The number of the last failed commit. The engine must retry it before any later commit.
-    broken_at: Option<u64>,
+    failed_commit: Option<u64>,
     trimmed: Option<Instant>,
 }
 
@@ -138,7 +138,7 @@ impl WriterThread {
 
     fn stage(&mut self, changes: &Changes) -> Result<()> {
         let staged = self.open;
-        let result = self.ready().and_then(|()| {
+        let result = self.ensure_connection().and_then(|()| {
             if !self.open {
                 self.execute("begin immediate")?;
                 self.open = true;
@@ -150,18 +150,18 @@ impl WriterThread {
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<()> {
-        if let Some(broken) = self.broken_at.filter(|&broken| broken != commit.number) {
+        if let Some(broken) = self.failed_commit.filter(|&broken| broken != commit.number) {
             return Err(Error::transient(format!(
-                "commit {} on lane {} of stream {}: commit {broken} has not been applied yet",
+                "cannot apply commit {} on lane {} of stream {}: commit {broken} has not been applied yet",
                 commit.number, self.lane, self.stream
             )));
         }
         let staged = self.open;
-        self.given = self.given.max(commit.number);
-        match self.ready().and_then(|()| self.try_commit(commit)) {
+        self.highest_sent = self.highest_sent.max(commit.number);
+        match self.ensure_connection().and_then(|()| self.try_commit(commit)) {
             Ok(()) => {
                 self.open = false;
-                self.broken_at = None;
+                self.failed_commit = None;
                 self.checkpoint.retain(|partition| !commit.forget.contains(partition));
                 self.checkpoint.merge(&commit.upto);
                 Ok(())
@@ -169,7 +169,7 @@ impl WriterThread {
             Err(error) => {
                 let error = self.undo(staged, error);
                 if error.fault() == Fault::Transient {
-                    self.broken_at = Some(commit.number);
+                    self.failed_commit = Some(commit.number);
                 }
                 Err(error)
             }
@@ -181,7 +181,8 @@ impl WriterThread {
             self.execute("begin immediate")?;
         }
         let connection = self.connected()?;
-        let state = record::raise_number(connection, &self.stream, self.lane, self.epoch, commit.number, self.given)?;
+        let state =
+            record::raise_number(connection, &self.stream, self.lane, self.epoch, commit.number, self.highest_sent)?;
         if state == CommitState::Landed {
             return self.execute("rollback");
         }
@@ -211,26 +212,25 @@ impl WriterThread {
             self.connection = None;
         }
         if staged && error.fault() == Fault::Transient {
-            return Error::new(Fault::StageLost, "keep a transaction open").because(error);
+            return Error::new(Fault::StageLost, "cannot keep a transaction open").because(error);
         }
         error
     }
 
     /// Opens a new connection if there is none, or if the file at the path was replaced. Fails if there is no file, or
     /// if changes were staged in the replaced file.
-    fn ready(&mut self) -> Result<()> {
-        let file = file_id(&self.options.file());
+    fn ensure_connection(&mut self) -> Result<()> {
+        let path = self.options.file();
+        let file = file_id(&path);
         if file.is_none() || file != self.file {
             self.connection = None;
             if std::mem::take(&mut self.open) {
-                return Err(Error::new(
-                    Fault::StageLost,
-                    "keep a transaction open: the destination's file was replaced",
-                ));
+                let what = "cannot keep a transaction open: the destination's file was replaced";
+                return Err(Error::new(Fault::StageLost, what));
             }
         }
         if file.is_none() {
-            return Err(Error::transient(format!("write to {}: the file is gone", self.options.file().display())));
+            return Err(Error::transient(format!("cannot write to {}: the file is gone", path.display())));
         }
         if self.connection.is_none() {
             self.connection = Some(connect(&self.options, "open the destination again")?);
@@ -240,11 +240,11 @@ impl WriterThread {
     }
 
     fn connected(&self) -> Result<&Connection> {
-        self.connection.as_ref().ok_or_else(|| Error::bug("write to a lane: it has no connection"))
+        self.connection.as_ref().ok_or_else(|| Error::bug("cannot write to a lane: it has no connection"))
     }
 
     fn execute(&self, sql: &str) -> Result<()> {
-        let attempt = format!("{sql} on lane {} of stream {}", self.lane, self.stream);
+        let attempt = format!("run `{sql}` on lane {} of stream {}", self.lane, self.stream);
         self.connected()?.execute_batch(sql).map_err(|error| fault(&attempt, error))
     }
 
@@ -267,9 +267,7 @@ impl WriterThread {
                     Op::Clear => clear(connection, events, &created, nanos).map_err(failed)?,
                     Op::Delete => delete(connection, row.key, events, &created, nanos).map_err(failed)?,
                     Op::Put => put(connection, row.key, &Body::decode(row.body)?, events, &created).map_err(failed)?,
-                    Op::Patch => {
-                        return Err(Error::bug("write changes: SQLite takes only whole rows, not patches"));
-                    }
+                    Op::Patch => return Err(Error::bug("cannot write changes: SQLite takes whole rows, not patches")),
                 }
             }
         }
@@ -283,14 +281,9 @@ impl WriterThread {
             return Ok(self.trimmed);
         }
         let before = time::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
-        let removed = self
-            .connected()?
-            .prepare_cached(
-                "delete from events where id in (select id from events where created < ?1 \
-                 and id < (select max(id) from events) order by created limit ?2)",
-            )
-            .and_then(|mut statement| statement.execute(params![before, TRIM_ROWS]))
-            .map_err(|error| fault("remove old events", error))?;
+        let sql = "delete from events where id in (select id from events where created < ?1 \
+                   and id < (select max(id) from events) order by created limit ?2)";
+        let removed = record::execute(self.connected()?, "remove old events", sql, params![before, TRIM_ROWS])?;
         // If the step removed as many events as it may, more are left: the next commit continues.
         Ok((removed < TRIM_ROWS as usize).then(Instant::now))
     }

@@ -10,7 +10,7 @@ use crate::yaml::tree::{self, shown};
 /// The stores of a cluster.
 pub(super) struct Cluster {
     pub(super) state: Store,
-    /// Teleport writes each event to all of these stores, and searches the first.
+    /// The stores of audit events. Teleport writes each event to all of them, but searches only the first.
     pub(super) audit: Vec<Store>,
     pub(super) recordings: Store,
     /// The AWS region in `storage:`.
@@ -33,7 +33,7 @@ impl Cluster {
         cluster.map_err(|error| error.during(format!("read {file}")))
     }
 
-    /// Returns the stores that Teleport uses by default, if `folder` is its `data_dir`.
+    /// Returns the default stores of an auth server whose `data_dir` is `folder`.
     pub(super) fn in_folder(folder: &str) -> Self {
         let folder = folder.trim_end_matches('/');
         Self {
@@ -52,7 +52,7 @@ impl Cluster {
         }
         let (defaults, storage) = (Self::in_folder(&data_dir), storage.merge(teleport.section("storage")?));
         let store = |part, key: &str, text: &str| {
-            Store::parse(part, text, &storage).map_err(|error| error.during(format!("`{key}`")))
+            Store::parse(part, text, &storage).map_err(|error| error.about(format!("`{key}`")))
         };
         let state = match (storage.text("type")?.as_deref(), defaults.state) {
             (Some("sqlite" | "dir"), Store::Sqlite(keys)) => Store::Sqlite(keys.merge(storage.clone())),

@@ -46,7 +46,7 @@ impl Cloud<'_> {
         self.keys.text(key)?.ok_or_else(|| Error::config(missing()))
     }
 
-    /// Returns `storage:` with the type and the URIs of audit events and recordings.
+    /// Returns the keys of `storage:` that set the backend type, the audit event URIs and the recordings URI.
     fn storage(&self, backend: &str, mut audit: Vec<String>, recordings: String) -> Keys {
         audit.extend(self.keys.get("auditLogMirrorOnStdout").map(|_| "stdout://".to_owned()));
         let keys = Keys::default().set_text("type", backend);
@@ -62,7 +62,12 @@ fn aws(aws: &Cloud<'_>) -> Result<Keys> {
         (Some(table), Some(athena)) => match aws.keys.str("auditLogPrimaryBackend") {
             Some("dynamo") => vec![format!("dynamodb://{table}"), athena],
             Some("athena") => vec![athena, format!("dynamodb://{table}")],
-            _ => return Err(Error::config("`aws.auditLogPrimaryBackend` must be dynamo or athena, if both are set")),
+            _ => {
+                return Err(Error::config(
+                    "`aws.auditLogTable` and `aws.athenaURL` are both set; set `aws.auditLogPrimaryBackend` to dynamo \
+                     or athena",
+                ));
+            }
         },
     };
     let mut storage = aws.storage("dynamodb", audit, format!("s3://{}", aws.required("sessionRecordingBucket")?));

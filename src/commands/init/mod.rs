@@ -72,7 +72,7 @@ pub fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<b
     let plan = Plan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && text::has_password(&plan) {
         return Err(Error::config(
-            "print the configuration: it holds a password; add `-o FILE`, which creates a file that only you can read",
+            "cannot print the configuration: it holds a password; add `-o FILE` to write a file that only you can read",
         ));
     }
     let enable_streams = plan.pipelines.iter().any(Pipeline::needs_stream) && may_enable_streams()?;
@@ -86,7 +86,7 @@ pub fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<b
 
 fn read(file: &Path, format: Option<Input>) -> Result<Cluster> {
     let shown = file.display().to_string();
-    let text = read_text(file).map_err(|why| Error::config(format!("read {shown}: {why}")))?;
+    let text = read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
     Cluster::parse(&shown, &text, format)
 }
 
@@ -101,25 +101,23 @@ fn destination(to: &str) -> Result<To> {
         Ok(To::Cluster(Box::new(Cluster::in_folder(to))))
     } else {
         Err(Error::config(
-            "read `--to`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML file; \
-             give a URI to `--to-state`, `--to-audit` or `--to-recordings`",
+            "cannot read `--to`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML \
+             file; give a URI to `--to-state`, `--to-audit` or `--to-recordings`",
         ))
     }
 }
 
 /// Creates the file with mode 0600. Fails if the file exists.
 fn save(path: &Path, text: &str) -> Result<()> {
-    let attempt = format!("write {}", path.display());
+    let failed = format!("cannot write {}", path.display());
     let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut file = created.map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => {
-            Error::config(format!("{attempt}: the file exists; remove it, or name another one"))
-        }
-        _ => Error::config(&attempt).because(error),
+        ErrorKind::AlreadyExists => Error::config(format!("{failed}: the file exists; remove it, or name another one")),
+        _ => Error::config(&failed).because(error),
     })?;
     file.write_all(text.as_bytes()).map_err(|error| {
         // Half a file may be a valid configuration that lacks a pipeline.
         drop(std::fs::remove_file(path));
-        Error::transient(attempt).because(error)
+        Error::transient(failed).because(error)
     })
 }

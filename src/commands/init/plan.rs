@@ -47,7 +47,7 @@ impl Plan {
     pub(super) fn new(cluster: &Cluster, to: Option<&To>, request: &Request<'_>) -> Result<Self> {
         let (region, standby) = match to {
             Some(To::Region(region)) if cluster.region.as_ref() == Some(region) => {
-                return Err(Error::config("read `--to`: the cluster is in that region; name another one"));
+                return Err(Error::config("cannot use `--to`: the cluster is in that region; name another one"));
             }
             Some(To::Region(region)) => (Some(region.clone()), None),
             Some(To::Cluster(standby)) => (None, Some(standby)),
@@ -70,7 +70,7 @@ impl Plan {
         plan.add("recordings", Part::Recordings, "recordings", &cluster.recordings, recordings);
 
         if plan.pipelines.is_empty() {
-            return Err(Error::config(format!("write a configuration: {}", plan.not_copied.join("; "))));
+            return Err(Error::config(format!("cannot write a configuration: {}", plan.not_copied.join("; "))));
         }
         Ok(plan)
     }
@@ -81,7 +81,7 @@ impl Plan {
         if let Some(unused) = options.first() {
             let name = unused.name();
             return Err(Error::config(format!(
-                "read `--to-audit`: the cluster has no further audit store to copy to {name}; {AUDIT_ROUTES}"
+                "cannot use `--to-audit`: the cluster has no further audit store to copy to {name}; {AUDIT_ROUTES}"
             )));
         }
         assign(sources, &mut standby, &mut chosen, |dst, _| dst);
@@ -115,7 +115,7 @@ impl Plan {
         }
         self.not_copied.push(
             "not copied: Athena's topic, queue, Glue table and consumer lock, because they belong to one region; \
-             create the first three for the standby"
+             create a topic, a queue and a Glue table for the standby"
                 .to_owned(),
         );
     }
@@ -137,7 +137,7 @@ impl Plan {
             (Some(dst), _) if dst.address() == src.address() => Err("the destination is the source itself"),
             (Some(dst), _) => Ok(dst),
             (None, Some(region)) => region::derive(src, region, &mut notes),
-            (None, None) => Err("no destination of a matching type is given"),
+            (None, None) => Err("you named no destination that can hold this data"),
         };
         match dst {
             Ok(dst) => {
@@ -152,9 +152,9 @@ impl Plan {
 }
 
 const AUDIT_ROUTES: &str =
-    "DynamoDB and PostgreSQL go to either of the two, log files go to a folder, and Athena goes to Athena";
+    "driftless copies DynamoDB or PostgreSQL into either of these, log files into a folder, and Athena into Athena";
 
-/// Returns the URIs that can be the destination of a layout, for messages.
+/// Returns the kinds of URI that a destination of this layout may have, for messages.
 fn forms(layout: &str) -> &'static str {
     match layout {
         "teleport" => "dynamodb://, postgresql://, etcd:// or sqlite://",
@@ -189,7 +189,7 @@ fn inherit(dst: Store, src: &Store) -> Store {
     }
 }
 
-/// Moves destinations from `free` to the audit stores that have none yet. Pairs of the same type come first.
+/// Gives each audit store without a destination one from `free`. Prefers a destination of the same type.
 fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
     let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Postgres(_));
     for may_convert in [false, true] {

@@ -55,7 +55,7 @@ fn without_old_region(mut bucket: Uri, source: &Uri, notes: &mut Vec<String>) ->
 fn drops_endpoint(endpoint: &str, old_region: Option<&str>, notes: &mut Vec<String>) -> bool {
     let is_regional = endpoint.contains(".amazonaws.com") || old_region.is_some_and(|old| endpoint.contains(old));
     notes.push(match is_regional {
-        true => "`dst` uses the public endpoint of its region, because the source's serves only the old region".into(),
+        true => "`dst` uses the public endpoint of its region; the source's endpoint serves only the old region".into(),
         false => "`dst` has the source's endpoint; change it if the new region has another one".into(),
     });
     is_regional

@@ -77,7 +77,7 @@ impl Store {
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
             (_, "dynamodb" | "etcd" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
-                return Err(Error::config("it lacks the name after `://`"));
+                return Err(Error::config("it names no table, host or bucket after `://`"));
             }
             (_, "file" | "sqlite") if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) => {
                 return Err(Error::config("it must have three slashes before its folder, as in file:///mnt/standby"));

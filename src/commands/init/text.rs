@@ -51,8 +51,7 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
     text.extend(warnings.iter().map(|warning| format!("#\n{}", comment("", warning))));
     // The packaged service has its configuration in /etc, and may write only to /var/lib/driftless.
     let is_service = request.output.is_some_and(|file| file.starts_with("/etc"));
-    text +=
-        "\n# Journals and local state. A relative path starts at this file. The service needs /var/lib/driftless.\n";
+    text += "\n# Journals and local state. A path is relative to this file. Under systemd, use /var/lib/driftless.\n";
     text += if is_service { "state_dir: /var/lib/driftless\n" } else { "state_dir: driftless-state\n" };
     text += "\npipelines:";
     let announcer = plan.pipelines.iter().find(|pipeline| matches!(pipeline.layout, "audit" | "audit_log"));
@@ -73,7 +72,7 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) ->
             text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
         }
         if let Some(audit) = announcer.filter(|_| *part == Part::Recordings) {
-            text += &format!("    # Its events announce new recordings.\n    announced_by: {}\n", audit.name);
+            text += &format!("    # This audit pipeline reports new recordings.\n    announced_by: {}\n", audit.name);
         }
         warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
     }
@@ -111,7 +110,8 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
     })
 }
 
-/// Writes a table's `endpoint` as driftless needs it. Teleport accepts a bare host, and `http://` without `insecure`.
+/// Adds `https://` to an `endpoint` that has no scheme. Sets `insecure: true` if the endpoint is unencrypted. driftless
+/// requires both, although Teleport does not.
 fn with_scheme(keys: &Keys) -> Keys {
     match keys.str("endpoint") {
         Some(host) if !host.contains("://") => keys.clone().set_text("endpoint", format!("https://{host}")),
@@ -142,7 +142,7 @@ fn is_unencrypted(keys: &Keys) -> bool {
 /// Returns a note for each setting of a store that driftless treats differently from Teleport.
 fn advice(side: &str, store: &Store) -> Vec<String> {
     const NO_REGION: &str = "names no region, so driftless uses the environment's region; add `region`";
-    const FIPS: &str = "uses FIPS endpoints in Teleport; set `endpoint` and `streams_endpoint` to them";
+    const FIPS: &str = "has `use_fips_endpoint` in Teleport; set `endpoint` and `streams_endpoint` to the FIPS URLs";
     const HTTP: &str = "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
     const CLOUD_SQL: &str = "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
     const KEY_FILE: &str = "needs the file in `credentialsPath` on the machine that runs driftless";
@@ -161,8 +161,8 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("`{side}` {note}")).collect()
 }
 
-/// Escapes `${` in each text, so that driftless reads the value as Teleport does. Empties a map: no key accepts one, so
-/// the validation refuses it anyway.
+/// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. Replaces a map by an empty
+/// one: no setting accepts a map, so the validation refuses it anyway.
 fn literal(value: &Value) -> Value {
     match value {
         Value::Text(text) => Value::Text(text.replace("${", "$${")),

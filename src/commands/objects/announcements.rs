@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backoff;
-use crate::engine::clock::{Clock as _, RealClock};
+use crate::commands::wall_clock;
 use crate::model::Micros;
 use crate::objects::layout::is_session;
 
@@ -27,31 +27,31 @@ pub(super) struct Check {
     pub(super) session: String,
     /// When the announcement arrived.
     announced: Micros,
-    /// Number of earlier checks that succeeded.
+    /// How many checks of this session have succeeded so far.
     round: usize,
     /// Number of failures in a row.
     pub(super) failures: u32,
 }
 
-/// The announcements for one pipeline.
+/// The queue of announced recordings that one pipeline still has to copy.
 #[derive(Debug, Default)]
 pub struct Announcements(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    looks: BinaryHeap<Reverse<Check>>,
-    /// The announcements whose first check has not succeeded, the oldest first.
+    checks: BinaryHeap<Reverse<Check>>,
+    /// The time and session id of each announced recording that is not copied yet, the oldest first.
     open: BTreeSet<(Micros, String)>,
-    /// Number of announcements that found the queue full.
+    /// Number of announcements that were dropped because the queue was full.
     dropped: u64,
 }
 
-/// How far the pipeline is behind the announcements.
+/// The announced recordings that are not copied yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Backlog {
     /// Number of announced recordings that are not copied yet.
     pub(super) open: u64,
-    /// When the oldest of them was announced.
+    /// When the oldest recording in the backlog was announced.
     pub(super) oldest: Option<Micros>,
     /// Number of announcements that were dropped since the start.
     pub(super) dropped: u64,
@@ -64,35 +64,35 @@ impl Announcements {
 
     /// Adds the recording of a session. Ignores `session` if it is not a valid session id.
     pub fn announce(&self, session: &str) {
-        let (mut queue, announced) = (self.lock(), RealClock::default().wall());
-        if queue.looks.len() >= CAPACITY {
+        let (mut queue, announced) = (self.lock(), wall_clock());
+        if queue.checks.len() >= CAPACITY {
             queue.dropped += 1;
         } else if is_session(session) {
             let session = session.to_owned();
             queue.open.insert((announced, session.clone()));
-            queue.looks.push(Reverse(Check { due: Instant::now(), session, announced, round: 0, failures: 0 }));
+            queue.checks.push(Reverse(Check { due: Instant::now(), session, announced, round: 0, failures: 0 }));
         }
     }
 
     /// Takes the next check that is due. Pass it to [`Announcements::finish`] afterwards.
     pub(super) fn take(&self) -> Option<Check> {
         let mut queue = self.lock();
-        queue.looks.peek().filter(|Reverse(look)| look.due <= Instant::now())?;
-        queue.looks.pop().map(|Reverse(look)| look)
+        queue.checks.peek().filter(|Reverse(check)| check.due <= Instant::now())?;
+        queue.checks.pop().map(|Reverse(check)| check)
     }
 
     /// Schedules the next check of a session, or a retry.
-    pub(super) fn finish(&self, look: Check, has_succeeded: bool) {
+    pub(super) fn finish(&self, check: Check, has_succeeded: bool) {
         let mut queue = self.lock();
         let (pause, round, failures) = if has_succeeded {
-            queue.open.remove(&(look.announced, look.session.clone()));
-            let Some(pause) = RECHECKS.get(look.round).filter(|_| queue.looks.len() < CAPACITY / 2) else { return };
-            (*pause, look.round + 1, 0)
+            queue.open.remove(&(check.announced, check.session.clone()));
+            let Some(pause) = RECHECKS.get(check.round).filter(|_| queue.checks.len() < CAPACITY / 2) else { return };
+            (*pause, check.round + 1, 0)
         } else {
-            let pause = backoff::pause(Duration::from_secs(1), Duration::from_secs(60), look.failures);
-            (pause, look.round, look.failures.saturating_add(1))
+            let pause = backoff::pause(Duration::from_secs(1), Duration::from_secs(60), check.failures);
+            (pause, check.round, check.failures.saturating_add(1))
         };
-        queue.looks.push(Reverse(Check { due: Instant::now() + pause, round, failures, ..look }));
+        queue.checks.push(Reverse(Check { due: Instant::now() + pause, round, failures, ..check }));
     }
 
     pub(super) fn backlog(&self) -> Backlog {
@@ -109,10 +109,10 @@ mod tests {
     fn announcement_stays_open_until_a_look_succeeds() {
         let queue = Announcements::default();
         ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"].iter().for_each(|session| queue.announce(session));
-        let look = queue.take().unwrap();
-        queue.finish(look.clone(), false);
+        let check = queue.take().unwrap();
+        queue.finish(check.clone(), false);
         assert_eq!((queue.backlog().open, queue.take()), (1, None), "the retry comes after a pause");
-        queue.finish(look, true);
+        queue.finish(check, true);
         assert_eq!((queue.backlog().open, queue.backlog().dropped), (0, 0));
         (0..CAPACITY).for_each(|n| queue.announce(&format!("{n:016}")));
         assert_eq!(queue.backlog().dropped, 2);

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::model::{Finding, Level};
 use crate::objects::layout::Layout;
 use crate::objects::pass::Tally;
-use crate::objects::settings::{Place, Settings};
+use crate::objects::settings::{Location, Settings};
 use crate::objects::store::Object;
 use crate::objects::transfer::requests;
 
@@ -24,17 +24,19 @@ const PAGE: u64 = 1_000;
 pub(super) async fn refuse_sides(route: &ObjectRoute) -> Result<()> {
     let [source, sink] = [&route.pipeline.src, &route.pipeline.dst].map(resolved);
     if source.overlaps(&sink) {
-        return Err(Error::config(format!("open {sink}: `dst` overlaps `src`; choose another destination")));
+        return Err(Error::config(format!("cannot open {sink}: `dst` overlaps `src`; choose another destination")));
     }
-    let missing = || Error::refused(format!("open {}: it does not exist; check `uri` in `src`", route.pipeline.src));
+    let src = &route.pipeline.src;
+    let missing = || Error::refused(format!("cannot open {src}: it does not exist; check `uri` in `src`"));
     route.copier.source.exists().await?.then_some(()).ok_or_else(missing)
 }
 
-/// Returns a side without symbolic links in its path, as far as that path exists.
+/// Returns the settings of a side, with the symbolic links in its folder's path resolved. Leaves the part of the path
+/// that does not exist yet unchanged.
 fn resolved(side: &Settings) -> Settings {
-    let Place::Folder(path) = &side.place else { return side.clone() };
+    let Location::Folder(path) = &side.location else { return side.clone() };
     let real = path.ancestors().find_map(|there| Some(there.canonicalize().ok()?.join(path.strip_prefix(there).ok()?)));
-    Settings { place: Place::Folder(real.unwrap_or_else(|| path.clone())), ..side.clone() }
+    Settings { location: Location::Folder(real.unwrap_or_else(|| path.clone())), ..side.clone() }
 }
 
 /// Returns all findings of a pipeline, each with its side. Changes nothing.
@@ -57,7 +59,7 @@ pub async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
     all
 }
 
-/// Counts what a copy would move, and reads one byte of the source.
+/// Counts the objects that a copy would transfer. Reads one byte of the source, to test the permission.
 async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     let (copier, mut tally, mut sent) = (&route.copier, Tally::default(), 0);
     let (mut pairs, mut sample) = (route.pairs().await?, None::<Object>);
@@ -80,14 +82,12 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     if is_counted {
         route.refuse_emptied(&tally).await?;
     }
-    if let Some(object) = sample.filter(|object| object.size > 0) {
-        // This only tests access, so ignore a transient error, as from a file that changes during the read.
-        copier
-            .source
-            .read(&object, 0..1)
-            .await
-            .map(drop)
-            .or_else(|error| error.fault().is_transient().then_some(()).ok_or(error))?;
+    // This only tests access, so ignore a transient error, as from a file that changes during the read.
+    if let Some(object) = sample.filter(|object| object.size > 0)
+        && let Err(error) = copier.source.read(&object, 0..1).await
+        && !error.fault().is_transient()
+    {
+        return Err(error);
     }
     let (at_least, listed, missing) = (if is_counted { "" } else { "at least " }, &tally.listed, &tally.missing);
     let mut what = format!(
@@ -97,12 +97,12 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         missing.bytes as f64 / f64::from(1 << 20)
     );
     let buckets =
-        [&route.pipeline.src, &route.pipeline.dst].map(|side| u64::from(!matches!(side.place, Place::Folder(_))));
+        [&route.pipeline.src, &route.pipeline.dst].map(|side| u64::from(!matches!(side.location, Location::Folder(_))));
     if let buckets @ 1.. = buckets[0] + buckets[1] {
         let (copy, listing) = (sent * buckets / 2, listed.objects.div_ceil(PAGE).max(1) * buckets);
         what += &format!("; their copy takes about {copy} requests, and each full listing {listing}");
     }
-    let warnings = route.remarks(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
+    let warnings = route.warnings(&tally).into_iter().chain(difference(&tally)).map(|what| Finding::warning(what, ""));
     let is_empty = is_counted && listed.objects == 0 && copier.layout != Layout::Raw;
     let counts = match is_empty {
         true => Finding::warning("the source has no objects", "unless the cluster is new, check `uri` and `layout`"),

@@ -19,12 +19,12 @@ use crate::commands::local::Local;
 use crate::config::{Config, ObjectPipeline};
 use crate::engine::status::{Shared, Walk};
 use crate::error::{Error, Result};
-use crate::objects::compare::{Pair, Pairs};
+use crate::objects::compare::{Pair, pairs};
 use crate::objects::folder::Folder;
 use crate::objects::layout::Layout;
 use crate::objects::log::Logs;
 use crate::objects::pass::{Tally, pass};
-use crate::objects::settings::Place;
+use crate::objects::settings::Location;
 use crate::objects::store::Object;
 use crate::objects::transfer::{Budget, Copier};
 use crate::objects::{self, log};
@@ -63,8 +63,8 @@ impl ObjectRoute {
             created: Box::new(move |object: &Object| count(&counted.0, &counted.1, 1, object.size)),
             busy: Mutex::default(),
         });
-        let logs = match (layout, &pipeline.src.place, &pipeline.dst.place) {
-            (Layout::AuditLog, Place::Folder(from), Place::Folder(to)) => {
+        let logs = match (layout, &pipeline.src.location, &pipeline.dst.location) {
+            (Layout::AuditLog, Location::Folder(from), Location::Folder(to)) => {
                 Some(Logs::new(Folder::new(from, layout), Folder::new(to, layout)).into())
             }
             _ => None,
@@ -82,7 +82,7 @@ impl ObjectRoute {
         self.sides().join("\n") + "\n"
     }
 
-    /// Returns whether the local state belongs to these sides.
+    /// Returns whether the local state was saved for the same source and destination.
     fn has_same_sides(&self) -> bool {
         self.local.sides() == self.sides_text()
     }
@@ -101,7 +101,7 @@ impl ObjectRoute {
         Ok(())
     }
 
-    /// Copies everything after `tally.done` that the destination lacks; see [`pass`].
+    /// Copies the missing objects whose names sort after `tally.done`; see [`pass`].
     async fn pass(&self, tally: &mut Tally, progress: &(dyn Fn(&Tally) + Sync)) -> Result<()> {
         let is_full = tally.done.is_empty();
         let appended = |lines: &[u8]| {
@@ -128,7 +128,7 @@ impl ObjectRoute {
         let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
         if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
             let what = "it is empty, but the copy holds objects; check `uri` and `layout`, and whether it is mounted";
-            return Err(Error::refused(format!("list {source}: {what}")));
+            return Err(Error::refused(format!("cannot copy from {source}: {what}")));
         }
         Ok(())
     }
@@ -137,13 +137,13 @@ impl ObjectRoute {
     async fn pairs(&self) -> Result<BoxStream<'_, Result<Pair>>> {
         let Copier { layout, source, sink, .. } = &*self.copier;
         let copies = if sink.exists().await? { sink.list("", "") } else { Box::pin(stream::empty()) };
-        Ok(Pairs::new(*layout, source.list("", ""), copies).stream())
+        Ok(pairs(*layout, source.list("", ""), copies))
     }
 
     /// Returns warnings about the objects that a pass left out or found rewritten.
-    fn remarks(&self, tally: &Tally) -> Vec<String> {
+    fn warnings(&self, tally: &Tally) -> Vec<String> {
         let rewritten = match self.logs {
-            Some(_) => "files have forked from their copies, and continue in copies whose names end with `.fork-N`",
+            Some(_) => "log files have diverged from their copies, so each is now copied to a file ending in `.fork-N`",
             None => "objects have later versions at the source, which may be forged; only the oldest is copied",
         };
         let left_out = "objects are left out, because they are archived, are links, or have unusable names";
@@ -160,13 +160,13 @@ fn count(stream: &str, status: &Shared, changes: u64, bytes: u64) {
     counter!(names::BYTES, "stream" => stream.to_owned()).increment(bytes);
 }
 
-/// Returns what to do about objects that differ; `None` if there are none.
+/// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.
 fn difference(tally: &Tally) -> Option<String> {
     let (count, examples) = (tally.different.objects, tally.different.examples());
     (count > 0).then(|| {
         format!(
-            "{count} objects differ, and driftless replaces none: {examples}; if the destination has the wrong one, \
-             move it away with all its versions, and run `driftless verify --repair`"
+            "{count} objects differ from their copies, and driftless never replaces a copy: {examples}; if a copy is \
+             wrong, move it and all its versions elsewhere, and run `driftless verify --repair`"
         )
     })
 }

@@ -10,8 +10,7 @@ use crate::commands::objects::{ObjectRoute, check, difference};
 use crate::commands::outcome::{Copied, Verified};
 use crate::commands::promote::{self, Receipt, Source};
 use crate::commands::view::{View, positions};
-use crate::commands::{owner, status};
-use crate::engine::clock::{Clock as _, RealClock};
+use crate::commands::{owner, status, wall_clock};
 use crate::engine::flow::live_cluster::time;
 use crate::engine::status::State;
 use crate::error::{Error, Result};
@@ -23,13 +22,13 @@ use crate::telemetry::waits::waiting;
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
 const LOG_LAG: Duration = Duration::from_secs(5);
 /// LIMIT: how long the source or a running process may take to answer.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long `promote` copies objects. No auth server needs them to start.
 const LAST_PASS: Duration = Duration::from_secs(10);
 
 /// Copies all missing objects. The caller must own the pipeline.
 async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
-    let begun = RealClock::default().wall();
+    let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
     route.status.update(|status| status.state = State::Snapshot);
     route.pass(tally, &|_| {}).await?;
@@ -40,10 +39,8 @@ async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
 
 /// Copies all missing objects, unless another process runs the pipeline.
 async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
-    let (name, mut tally) = (&route.pipeline.name, Tally::default());
-    let taken = format!("copy {name}: another process of this machine runs a pipeline of this name");
-    let _ownership =
-        owner::acquire(&route.local)?.ok_or_else(|| Error::config(format!("{taken}; {}", route.local.taken())))?;
+    let _ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
+    let mut tally = Tally::default();
     copy_all(route, &mut tally).await.map(|()| tally)
 }
 
@@ -54,9 +51,9 @@ async fn copy_alone(route: &ObjectRoute) -> Result<Tally> {
 pub async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route).await?;
-    route.remarks(&tally).iter().for_each(|remark| tracing::warn!(stream = name, "{remark}"));
+    route.warnings(&tally).iter().for_each(|warning| tracing::warn!(stream = name, "{warning}"));
     if let Some(difference) = difference(&tally) {
-        return Err(Error::rejected(format!("copy {name}: {difference}")));
+        return Err(Error::rejected(format!("cannot copy {name}: {difference}")));
     }
     Ok(Copied {
         name,
@@ -87,14 +84,14 @@ pub async fn verify(
     } else if repair && route.logs.is_none() {
         // Two passes at once do no harm. Only the running pipeline may append to log files.
         route.pass(&mut repaired, &|_| {}).await?;
-        control::ask(&route.local, Request::Repair, ANSWER).await?;
+        control::ask(&route.local, Request::Repair, ANSWER_TIMEOUT).await?;
     }
     match &route.logs {
         Some(logs) => logs.lock().await.compare(if live { LOG_LAG } else { Duration::ZERO }, &mut tally).await?,
         None => waiting("the comparison of all objects", compare(route, contents, &mut tally)).await?,
     }
     route.refuse_emptied(&tally).await?;
-    let mut unseen = route.remarks(&tally);
+    let mut unseen = route.warnings(&tally);
     unseen.extend(difference(&tally));
     if !contents && route.logs.is_none() {
         unseen.push("only names and sizes were compared; `--contents` reads all bytes of both sides".to_owned());
@@ -138,9 +135,9 @@ async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Resu
         }
     }
     // A few missing objects may be new ones, which a running pipeline has copied by now.
-    let is_worth_a_look = tally.missing.objects == 0 && !missing.is_empty() && copier.sink.exists().await?;
+    let should_recheck = tally.missing.objects == 0 && !missing.is_empty() && copier.sink.exists().await?;
     for object in missing {
-        if !is_worth_a_look || find(&*copier.sink, &object.name).await?.is_none() {
+        if !should_recheck || find(&*copier.sink, &object.name).await?.is_none() {
             tally.missing.add(&object);
         }
     }
@@ -155,7 +152,7 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
     if let Some(view) = status::ask(&route.local).await? {
         return Ok(view);
     }
-    let (complete, ended) = (route.local.complete().filter(|_| route.has_same_sides()), route.local.end());
+    let (complete, ended) = (route.local.complete().filter(|_| route.has_same_sides()), route.local.end_reason());
     let mut reason = "no process of this machine runs the pipeline".to_owned();
     if complete.is_none() {
         reason += ", and none has completed the copy";
@@ -172,8 +169,8 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
 pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
-    let silent = |_| Err(Error::transient(format!("no answer within {} s", ANSWER.as_secs())));
-    let answer = tokio::time::timeout(ANSWER, check::refuse_sides(route));
+    let silent = |_| Err(Error::transient(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())));
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, check::refuse_sides(route));
     let (answer, ownership) =
         tokio::join!(answer, async { if dry_run { None } else { Some(promote::own(&route.local).await) } });
     let (mut tally, mut is_whole) = (Tally::default(), false);
@@ -187,17 +184,16 @@ pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
         },
     }
     let complete = route.local.complete().filter(|_| route.has_same_sides());
-    let age = |complete| if is_whole { 0.0 } else { (RealClock::default().wall() - complete) as f64 / 1e6 };
+    let age = |complete| if is_whole { 0.0 } else { (wall_clock() - complete) as f64 / 1e6 };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
     receipt.objects = Some(promote::Objects {
         uri: route.pipeline.dst.uri.clone(),
         count: is_whole.then(|| tally.listed.objects - tally.left_out.objects - tally.different.objects),
     });
-    receipt.warnings.extend(route.remarks(&tally).into_iter().chain(difference(&tally)));
+    receipt.warnings.extend(route.warnings(&tally).into_iter().chain(difference(&tally)));
     if !is_whole && route.copier.layout == Layout::Athena {
-        receipt
-            .warnings
-            .push("files that arrived in the last hour for days before yesterday may be missing".to_owned());
+        let what = "the copy may lack files written in the last hour for days before yesterday";
+        receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {
         receipt.warnings.push(format!("to copy the rest, run `driftless clone -p {name}` when the source answers"));

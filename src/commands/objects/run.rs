@@ -18,8 +18,7 @@ use crate::commands::objects::schedule::{Announced, DAY, Listing, Schedule};
 use crate::commands::objects::{ObjectRoute, difference};
 use crate::commands::run::PROMOTED;
 use crate::commands::view::View;
-use crate::commands::{stopping, work};
-use crate::engine::clock::{Clock as _, RealClock};
+use crate::commands::{stopping, wall_clock, work};
 use crate::engine::flow::live_cluster::time;
 use crate::engine::report::{self, Gauges};
 use crate::engine::status::{Shared, State};
@@ -36,16 +35,17 @@ use crate::telemetry::waits::waiting;
 const POLL: Duration = Duration::from_millis(100);
 /// How often a listing saves its progress.
 const SAVE_EVERY: Duration = Duration::from_millis(250);
-/// LIMIT: how long the first listing waits for announcements to begin. If they begin later, the listing is repeated.
+/// LIMIT: how long the first listing waits for the audit pipeline to start announcing recordings. If that pipeline
+/// starts later, the listing is repeated.
 const FIRST_WAIT: Duration = Duration::from_secs(5);
-/// LIMIT: how long a stopping pipeline still copies announced recordings.
-const DRAIN: Duration = Duration::from_secs(5);
+/// LIMIT: after a request to stop, how long the pipeline keeps copying announced recordings.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: the longest pause between two attempts while a side does not answer.
 const DOWN_PAUSE: Duration = Duration::from_secs(5);
 /// LIMIT: how many times to retry a session that has no objects. The audit event may arrive before the recording.
 const EMPTY_RETRIES: u32 = 3;
 
-/// The source of a pipeline's announcements.
+/// The audit pipeline that announces new recordings to a pipeline of objects.
 pub struct Announcer {
     /// The status of the pipeline that copies the audit events.
     pub status: Shared,
@@ -58,10 +58,6 @@ struct Follower<'a> {
     route: &'a ObjectRoute,
     announcer: Option<Announcer>,
     schedule: &'a Mutex<Schedule>,
-}
-
-fn now() -> Micros {
-    RealClock::default().wall()
 }
 
 /// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
@@ -108,14 +104,14 @@ async fn follow(
     let mut ending = std::pin::pin!(ending);
     tokio::select! {
         ended = &mut ending => return ended,
-        met = connect(route) => met?,
+        connected = connect(route) => connected?,
     }
     let follower = Follower { route, announcer, schedule };
     follower.schedule().complete = route.local.complete();
     let drained = async {
         let ended = ending.await;
         let begun = Instant::now();
-        while follower.open() > 0 && begun.elapsed() < DRAIN {
+        while follower.open() > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             tokio::time::sleep(POLL).await;
         }
         ended
@@ -126,7 +122,8 @@ async fn follow(
     }
 }
 
-/// Waits until both sides answer. Retries a refusal only if these sides have accepted driftless before.
+/// Waits until both sides answer. If a side refuses access, retries only if this pipeline has connected to the same
+/// sides before.
 async fn connect(route: &ObjectRoute) -> Result<()> {
     let mut failures = 0;
     loop {
@@ -137,7 +134,7 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
                 failures += 1;
                 pause_after(route, &error, failures, DOWN_PAUSE).await;
             }
-            met => return met.inspect(|()| route.status.update(|status| status.reason.clear())),
+            connected => return connected.inspect(|()| route.status.update(|status| status.reason.clear())),
         }
     }
 }
@@ -182,10 +179,10 @@ impl Follower<'_> {
         while self.announcer.is_some() && self.announced().is_none() && begun.elapsed() < FIRST_WAIT {
             tokio::time::sleep(POLL).await;
         }
-        let mut remarks = Vec::new();
+        let mut warnings = Vec::new();
         let mut cursor = Some(self.route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
-            let (begun, announced) = (now(), self.announced());
+            let (begun, announced) = (wall_clock(), self.announced());
             let Some(listing) = self.schedule().due(begun, announced).filter(|_| !self.stands_by()) else {
                 tokio::time::sleep(POLL).await;
                 continue;
@@ -201,7 +198,7 @@ impl Follower<'_> {
             self.schedule().finish(listing, begun, announced);
             self.route.status.update(|status| status.heads += 1);
             if listing == Listing::Full {
-                self.report_listing(&tally, &mut remarks);
+                self.report_listing(&tally, &mut warnings);
             }
         }
     }
@@ -222,8 +219,8 @@ impl Follower<'_> {
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
             let Copier { source, sink, .. } = &*route.copier;
             let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
-            let patience = Duration::from_micros(self.schedule().patience.unsigned_abs());
-            pause_after(route, &error, failures, if is_up { patience } else { patience.min(DOWN_PAUSE) }).await;
+            let max_age = Duration::from_micros(self.schedule().max_age.unsigned_abs());
+            pause_after(route, &error, failures, if is_up { max_age } else { max_age.min(DOWN_PAUSE) }).await;
         }
         route.status.update(|status| status.reason.clear());
         if !route.local.cursor().is_empty() {
@@ -232,8 +229,8 @@ impl Follower<'_> {
         tally
     }
 
-    /// Reports a full listing. Logs only the warnings that are not in `remarks`, those of the previous listing.
-    fn report_listing(&self, tally: &Tally, remarks: &mut Vec<String>) {
+    /// Reports a full listing. `warnings` has the warnings of the previous listing, which are not logged again.
+    fn report_listing(&self, tally: &Tally, warnings: &mut Vec<String>) {
         let stream = &self.route.pipeline.name;
         counter!(names::LISTINGS, "stream" => stream.clone()).increment(1);
         gauge!(names::REWRITTEN, "stream" => stream.clone()).set(tally.rewritten.objects as f64);
@@ -242,48 +239,48 @@ impl Follower<'_> {
             tracing::info!(stream, objects, copied, "listed both sides and copied the missing objects");
         }
         self.route.status.update(|status| status.left_out = tally.left_out.objects);
-        let known = std::mem::replace(remarks, self.route.remarks(tally));
-        remarks.iter().filter(|remark| !known.contains(remark)).for_each(|remark| tracing::warn!(stream, "{remark}"));
-        self.concern(difference(tally));
+        let known = std::mem::replace(warnings, self.route.warnings(tally));
+        warnings.iter().filter(|one| !known.contains(one)).for_each(|warning| tracing::warn!(stream, "{warning}"));
+        self.show_problem(difference(tally));
     }
 
-    /// Sets the status to a problem that the operator must solve, and logs it if it is new.
-    fn concern(&self, concern: Option<String>) {
-        let before = self.route.status.update(|status| std::mem::replace(&mut status.concern, concern.clone()));
-        if let Some(concern) = concern.filter(|concern| Some(concern) != before.as_ref()) {
-            tracing::error!(stream = self.route.pipeline.name, "{concern}");
+    /// Shows a problem that the operator must solve in the status. Logs the problem if it is new.
+    fn show_problem(&self, problem: Option<String>) {
+        let before = self.route.status.update(|status| std::mem::replace(&mut status.problem, problem.clone()));
+        if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {
+            tracing::error!(stream = self.route.pipeline.name, "{problem}");
         }
     }
 
     /// Copies the objects of each announced session. Never returns.
     async fn copy_announced(&self) {
         let Some(Announcer { queue, .. }) = &self.announcer else { return };
-        let mut looks = FuturesUnordered::new();
+        let mut checks = FuturesUnordered::new();
         loop {
-            let free = self.route.copier.parallel - looks.len();
-            looks.extend(std::iter::from_fn(|| queue.take()).take(free).map(|look| self.copy_session(queue, look)));
+            let free = self.route.copier.parallel - checks.len();
+            checks.extend(std::iter::from_fn(|| queue.take()).take(free).map(|check| self.copy_session(queue, check)));
             tokio::select! {
-                Some(()) = looks.next() => {}
+                Some(()) = checks.next() => {}
                 () = tokio::time::sleep(POLL) => {}
             }
         }
     }
 
-    async fn copy_session(&self, queue: &Announcements, look: Check) {
+    async fn copy_session(&self, queue: &Announcements, check: Check) {
         let (stream, mut tally) = (&self.route.pipeline.name, Tally::default());
-        let copied = pass(&self.route.copier, &look.session, &mut tally, &|_| {}).await;
+        let copied = pass(&self.route.copier, &check.session, &mut tally, &|_| {}).await;
         if let Err(error) = &copied {
-            report::objects_failed(stream, error, look.failures + 1);
+            report::objects_failed(stream, error, check.failures + 1);
         }
-        if copied.is_err() || look.failures > 0 {
+        if copied.is_err() || check.failures > 0 {
             self.route.status.update(|status| status.refusal = copied.as_ref().err().map(ToString::to_string));
         }
-        self.route.remarks(&tally).iter().for_each(|remark| tracing::warn!(stream, "{remark}"));
+        self.route.warnings(&tally).iter().for_each(|warning| tracing::warn!(stream, "{warning}"));
         if let Some(difference) = difference(&tally) {
-            self.concern(Some(difference));
+            self.show_problem(Some(difference));
         }
-        let is_early = tally.listed.objects == 0 && look.failures < EMPTY_RETRIES;
-        queue.finish(look, copied.is_ok() && !is_early);
+        let is_early = tally.listed.objects == 0 && check.failures < EMPTY_RETRIES;
+        queue.finish(check, copied.is_ok() && !is_early);
     }
 
     /// Keeps the status, the metrics and the saved time up to date. Never returns.
@@ -298,9 +295,10 @@ impl Follower<'_> {
                 }
                 schedule.follow(announced);
                 // The audit events themselves are a few seconds old.
-                (schedule.complete, if schedule.is_covered(announced) { 5_000_000 } else { schedule.patience })
+                (schedule.complete, if schedule.is_covered(announced) { 5_000_000 } else { schedule.max_age })
             };
-            let late = |at: Micros| Duration::from_micros((now() - at).saturating_sub(usual_age).max(0).unsigned_abs());
+            let late =
+                |at: Micros| Duration::from_micros((wall_clock() - at).saturating_sub(usual_age).max(0).unsigned_abs());
             self.route.status.update(|status| {
                 (status.complete, status.frontier) = (complete, frontier(complete));
                 (status.consistent, status.lag, status.lag_changes) =
@@ -340,7 +338,7 @@ impl Handler for RunHandler {
                     self.schedule.lock().unwrap_or_else(PoisonError::into_inner).force_full_listing();
                     Ok(json!({}))
                 }
-                Request::Head => Err(Error::config("the running pipeline of this name copies objects")),
+                Request::Head => Err(Error::config("cannot report a position: this pipeline copies objects")),
             }
         })
     }

@@ -12,10 +12,11 @@ const SECOND: Micros = 1_000_000;
 /// A day in microseconds.
 pub(super) const DAY: Micros = 86_400 * SECOND;
 
-/// The state of the announcements at one moment. Exists only while the audit pipeline follows its source.
+/// The progress in copying the recordings that audit events have announced. It is known only while the audit pipeline
+/// follows its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Announced {
-    /// Grows whenever announcements may have been missed.
+    /// A counter that grows whenever the pipeline may have missed announcements.
     pub(super) losses: u64,
     /// Every recording that was announced before this time is in the copy.
     pub(super) until: Option<Micros>,
@@ -30,14 +31,14 @@ pub(super) enum Listing {
     Recent,
 }
 
-/// The listings of one pipeline.
+/// Decides when the next listing of one pipeline is due.
 #[derive(Debug)]
 pub(super) struct Schedule {
     layout: Layout,
     /// The longest time between two full listings.
     full_every: Micros,
-    /// The age of [`Schedule::complete`] at which a listing is due.
-    pub(super) patience: Micros,
+    /// A listing is due when [`Schedule::complete`] is older than this.
+    pub(super) max_age: Micros,
     /// When the last full listing of this process began, and [`Announced::losses`] at that time.
     listed: Option<(Micros, Option<u64>)>,
     /// The copy has every object that the source had at this time.
@@ -48,7 +49,7 @@ impl Schedule {
     /// Returns the schedule of a process that has not listed yet.
     pub(super) fn new(layout: Layout, list_every: Option<Duration>) -> Self {
         let every = list_every.map(|every| Micros::try_from(every.as_micros()).unwrap_or(Micros::MAX));
-        let patience = match layout {
+        let max_age = match layout {
             Layout::AuditLog => every.unwrap_or(SECOND),
             // Teleport writes a file every minute.
             Layout::Athena => (30 * SECOND).min(every.unwrap_or(DAY)),
@@ -56,7 +57,7 @@ impl Schedule {
         };
         // An event that reaches Athena late goes into the folder of an earlier day.
         let full_every = every.unwrap_or(if layout == Layout::Athena { DAY / 24 } else { DAY });
-        Self { layout, full_every, patience, listed: None, complete: None }
+        Self { layout, full_every, max_age, listed: None, complete: None }
     }
 
     /// Returns whether no announcement was missed since the last full listing began.
@@ -64,7 +65,8 @@ impl Schedule {
         announced.is_some_and(|announced| self.listed.is_some_and(|(_, losses)| losses == Some(announced.losses)))
     }
 
-    /// Makes a full listing due. Call it after a repair, and while another process gets the announcements.
+    /// Makes the next listing a full one, and due at once. Call it after a repair. Also call it while this process
+    /// stands by, because it then misses announcements.
     pub(super) fn force_full_listing(&mut self) {
         self.listed = None;
     }
@@ -85,7 +87,7 @@ impl Schedule {
             return Some(Listing::Full);
         }
         let listing = if self.layout == Layout::Athena { Listing::Recent } else { Listing::Full };
-        is_older(self.complete, self.patience).then_some(listing)
+        is_older(self.complete, self.max_age).then_some(listing)
     }
 
     /// Records a successful listing. `announced` is the state of the announcements when it began.

@@ -16,21 +16,19 @@ use self::wrappers::{KeepExisting, NoResync, NoScan};
 use crate::backends::endpoint::{Side, past as endpoint};
 use crate::commands::journal::Bound;
 use crate::commands::local::Local;
-use crate::commands::owner;
-use crate::commands::route::{Route, open};
+use crate::commands::route::{Route, open, sink_of};
 use crate::commands::shared::{Log, leader};
-use crate::commands::work;
+use crate::commands::{owner, stopping, wall_clock, work};
 use crate::config::{Config, Pipeline as Configured};
-use crate::engine::clock::{Clock as _, RealClock};
 use crate::engine::status::Shared;
 use crate::error::{Error, Fault, Result};
-use crate::journal::past::{Past, Place, Span, Speed, place};
+use crate::journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use crate::journal::{Cursor, Disk, Keys, Reader, list};
 use crate::model::{Checkpoint, Micros, PartitionId, Position, StreamId, Table};
 use crate::store::Store;
 
 /// A replay or restore of one pipeline.
-pub(super) struct Work<'c> {
+pub(super) struct PastRun<'c> {
     pub(super) config: &'c Config,
     pub(super) configured: &'c Configured,
     /// `replay` or `restore`.
@@ -40,7 +38,7 @@ pub(super) struct Work<'c> {
     /// Whether the user passed `--force`.
     pub(super) force: bool,
     /// Whether the destination may already hold data.
-    pub(super) over: bool,
+    pub(super) may_hold_data: bool,
 }
 
 /// [`Coverage::extent`] writes this line if the journal had no changes after the end of the range.
@@ -53,17 +51,18 @@ pub(super) struct Coverage {
     pub(super) request: String,
     /// Number of the snapshot with which the range begins; 0 if there is none.
     pub(super) snapshot: u64,
+    /// The positions after which the changes begin.
     pub(super) begin: Checkpoint,
     /// The first frame of the journal to read; see [`Span::frame`].
     pub(super) frame: u64,
     pub(super) whole: Checkpoint,
     pub(super) end: Checkpoint,
-    /// Whether the journal held later changes when the stream began.
+    /// Whether the journal had changes after `end` when the run began.
     pub(super) later: bool,
 }
 
 impl Coverage {
-    /// Returns the text that the destination stores: these values, and then what the stream's filter covers.
+    /// Returns the text that the destination stores: the fields of this range, an empty line, and `filter`.
     fn extent(&self, filter: &str) -> String {
         let mut text = format!("{}\nsnapshot {}\nframe {}\n", self.request, self.snapshot, self.frame);
         if !self.later {
@@ -78,7 +77,7 @@ impl Coverage {
         format!("{text}\n{filter}")
     }
 
-    /// Reads the text that [`Self::extent`] made. Also returns what the filter covered.
+    /// Parses the text that [`Self::extent`] returned. Returns the range and the filter's text.
     fn read(extent: &str) -> Option<(Self, &str)> {
         let (text, filter) = extent.split_once("\n\n")?;
         let mut lines = text.lines();
@@ -101,7 +100,7 @@ impl Coverage {
     }
 }
 
-impl<'c> Work<'c> {
+impl<'c> PastRun<'c> {
     /// Finds the journal of a pipeline. Changes nothing.
     ///
     /// # Errors
@@ -111,8 +110,8 @@ impl<'c> Work<'c> {
         let name = format!("{}-{verb}", configured.name);
         if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
             return Err(Error::config(format!(
-                "{verb} {}: this command needs the name {name} at the destination, but a pipeline has that name; \
-                 rename that pipeline",
+                "cannot {verb} {}: this command saves its progress under the name {name}, but a pipeline already has \
+                 that name; rename that pipeline",
                 configured.name
             )));
         }
@@ -123,19 +122,24 @@ impl<'c> Work<'c> {
         let source = open(config, configured, Side::Source)?;
         if configured.has_default_name() && !captured.is_empty() && captured != source.describe() {
             return Err(Error::config(format!(
-                "{verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to those of \
-                 the pipeline that wrote the journal",
+                "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
+                 those of the pipeline that wrote the journal",
                 configured.name,
                 source.describe()
             )));
         }
-        let over = force || verb == "replay";
-        Ok(Self { config, configured, verb, log, stream: StreamId::new(name), force, over })
+        let may_hold_data = force || verb == "replay";
+        Ok(Self { config, configured, verb, log, stream: StreamId::new(name), force, may_hold_data })
     }
 
     /// Returns the name of the operation, for errors.
-    pub(super) fn attempt(&self) -> String {
+    fn attempt(&self) -> String {
         format!("{} {}", self.verb, self.configured.name)
+    }
+
+    /// Returns an error that says why this command does not run.
+    fn refusal(&self, why: impl Into<String>) -> Error {
+        Error::config(why).during(self.attempt())
     }
 
     /// Reads the journal on a thread where waiting for the disk blocks no other task.
@@ -148,7 +152,7 @@ impl<'c> Work<'c> {
     ) -> Result<T> {
         let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
         let read = tokio::task::spawn_blocking(move || read(&disk, &keys)).await;
-        let read = read.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
+        let read = read.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
         read.map_err(|error| error.during(self.attempt()))
     }
 
@@ -168,18 +172,16 @@ impl<'c> Work<'c> {
     /// Makes this process the owner of the stream, until the result is dropped.
     fn own(&self) -> Result<owner::Ownership> {
         let local = Local::new(&self.config.state_dir, self.stream.as_str());
-        let attempt = self.attempt();
-        let taken = || Error::config(format!("{attempt}: already running in another process on this machine"));
-        owner::acquire(&local)?.ok_or_else(taken)
+        owner::acquire(&local)?.ok_or_else(|| self.refusal("the command is already running on this machine"))
     }
 
-    /// Returns what an unfinished run of the same request covers, or `None` if the destination knows of no such run.
+    /// Returns the range of an unfinished run of the same request, or `None` if the destination has no record of one.
     ///
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
     pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Coverage>> {
         let side = open(self.config, self.configured, Side::Sink)?;
-        let sink = side.sink.as_ref().ok_or_else(|| Error::bug(format!("open {}: no sink", self.stream)))?;
+        let sink = sink_of(&side)?;
         let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
         let covered = Coverage::read(&record.scope.extent);
@@ -197,27 +199,25 @@ impl<'c> Work<'c> {
         }
         let Some((covers, under)) = covered else {
             return Err(Error::corrupt(format!(
-                "{attempt}: driftless cannot read the destination's record of an unfinished {verb}; to give up that \
+                "cannot {attempt}: the destination's record of an unfinished {verb} is unreadable; to give up that \
                  {verb}, add `--force`"
             )));
         };
         if covers.request != request {
-            return Err(Error::config(format!(
-                "{attempt}: `{}` is not finished at this destination; run it again to finish it, or give it up with \
-                 `--force`",
+            return Err(self.refusal(format!(
+                "`{}` is not finished at this destination; run it again to finish it, or give it up with `--force`",
                 covers.request
             )));
         }
         if under != filter {
-            return Err(Error::config(format!(
-                "{attempt}: the unfinished run used other filters; set them again to finish it, or give it up with \
-                 `--force`"
-            )));
+            return Err(self.refusal(
+                "the unfinished run used other filters; finish it with those filters, or give it up with `--force`",
+            ));
         }
         Ok(Some(covers))
     }
 
-    /// Returns what the configured filter covers.
+    /// Returns the configured filter rules as text, sorted, one per line.
     fn filter(&self) -> String {
         let mut extent = self.configured.rules.extent();
         extent.sort_unstable();
@@ -241,7 +241,7 @@ impl<'c> Work<'c> {
         let place = format!("journal {}", self.log.name);
         let mut route =
             Route::between(self.config, self.configured, endpoint(&*self.configured.src, place, past, store))?;
-        route.sink.only(tables)?;
+        route.sink.limit_to_tables(tables)?;
         route.stream = self.stream.clone();
         route.local = Local::new(&self.config.state_dir, self.stream.as_str());
         route.scope.extent = covers.extent(&self.filter());
@@ -275,7 +275,7 @@ impl<'c> Work<'c> {
         // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
         pipeline.settings.starts_with_diff = false;
         pipeline.settings.force = false;
-        if self.over {
+        if self.may_hold_data {
             pipeline.sink = Arc::new(KeepExisting(Arc::clone(&pipeline.sink)));
             pipeline.sink_store = Arc::new(NoScan(Arc::clone(&pipeline.sink_store)));
         }
@@ -284,12 +284,12 @@ impl<'c> Work<'c> {
         }
         let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
         let result = pipeline.run(&mut repairs).await;
-        // Mark the replica again. After the first mark, the replica's own pipeline may have compared both sides before
-        // our last writes arrived.
+        // Mark the replica again. Its own pipeline may have reacted to the first mark, and resynced before our last
+        // writes arrived.
         if let Some(sink) = &route.sink.sink {
-            let told = self.mark_replica(sink.as_ref(), ownership.owner()).await;
+            let marked = self.mark_replica(sink.as_ref(), ownership.owner()).await;
             if result.is_ok() {
-                told?;
+                marked?;
             }
         }
         halting.abort();
@@ -307,7 +307,7 @@ impl<'c> Work<'c> {
         }
         if let Some(record) = sink.inspect(&self.stream).await? {
             if record.owner != *ownership.owner() {
-                return Err(Error::fenced(format!("{}: another process has claimed it", self.attempt())));
+                return Err(Error::fenced("another process has claimed the destination").during(self.attempt()));
             }
             sink.forget(&self.stream, &record).await?;
         }
@@ -315,29 +315,29 @@ impl<'c> Work<'c> {
         Ok(true)
     }
 
-    /// Explains to the operator why the pipeline ended.
+    /// Adds context for the operator to the error that ended the pipeline.
     fn explained(&self, error: Error, past: &Past) -> Error {
-        if let Some(wrong) = past.wrong() {
+        if let Some(wrong) = past.last_error() {
             return wrong.during(self.attempt());
         }
         if error.fault() != Fault::Corrupt || self.verb != "replay" {
             return error.during(self.attempt());
         }
         Error::corrupt(format!(
-            "{}: the destination does not hold the state at `--from`; create that state first with `driftless restore \
-             --at` ({error})",
+            "cannot {}: the destination does not hold the state at `--from`; create that state first with \
+             `driftless restore --at` ({error})",
             self.attempt()
         ))
     }
 
     /// Registers the stream as a reader of the journal, so that retention keeps the segments that the stream needs.
     async fn register(&self, needs: u64) {
-        let cursor = Cursor::new(self.stream.to_string(), needs, RealClock::default().wall());
+        let cursor = Cursor::new(self.stream.to_string(), needs, wall_clock());
         let written = self.reading(move |disk, _| cursor.write(&**disk)).await;
         if let Err(error) = written {
             tracing::warn!(
                 %error,
-                "could not register as a reader of the journal; the journal may remove changes that are still needed"
+                "cannot register as a reader of the journal; the journal may remove changes that are still needed"
             );
         }
     }
@@ -347,7 +347,7 @@ impl<'c> Work<'c> {
         if let Err(error) = self.reading(move |disk, _| Cursor::remove(&**disk, &name)).await {
             tracing::warn!(
                 %error,
-                "could not remove this command from the readers of the journal; the journal keeps changes that no \
+                "cannot remove this command from the readers of the journal; the journal keeps changes that no \
                  reader needs"
             );
         }
@@ -357,8 +357,8 @@ impl<'c> Work<'c> {
 /// Sets `halt` when the destination has everything (`done`), or when `stop` is set.
 async fn until_either(mut done: watch::Receiver<bool>, mut stop: watch::Receiver<bool>, halt: watch::Sender<bool>) {
     tokio::select! {
-        done = done.wait_for(|done| *done) => drop(done),
-        stop = stop.wait_for(|stop| *stop) => drop(stop),
+        () = stopping(&mut done) => {}
+        () = stopping(&mut stop) => {}
     }
     halt.send_replace(true);
     // Do not drop `halt` before the caller aborts this task.
@@ -368,21 +368,21 @@ async fn until_either(mut done: watch::Receiver<bool>, mut stop: watch::Receiver
 /// Finds a time or position in a journal. Returns `None` if the journal does not reach back that far.
 ///
 /// # Errors
-/// Config, if the time is in the future. Those of [`Bound::sought`], and of reading the journal.
-pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u64) -> Result<Option<Place>> {
-    if matches!(bound, Bound::Time(time) if *time > RealClock::default().wall()) {
-        return Err(Error::config(format!("find {bound} in the journal: that time is in the future")));
+/// Config, if the time is in the future. Those of [`Bound::resolve`], and of reading the journal.
+pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u64) -> Result<Option<RecoveryPoint>> {
+    if matches!(bound, Bound::Time(time) if *time > wall_clock()) {
+        return Err(Error::config(format!("{bound} is in the future")));
     }
-    match place(disk, keys, &bound.sought(disk, keys)?, through) {
+    match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
         // The journal does not know what happened before it was created.
-        Ok(found) if found.latest == 0 && matches!(bound, Bound::Time(time) if *time < reach(disk)?.0) => Ok(None),
+        Ok(found) if found.latest == 0 && matches!(bound, Bound::Time(time) if *time < time_range(disk)?.0) => Ok(None),
         Err(error) if error.fault() == Fault::PositionLost => Ok(None),
         found => found.map(Some),
     }
 }
 
 /// Returns when a journal was created, by its writer's clock, and its latest commit time. An unknown time is 0.
-pub(super) fn reach(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
+pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
     let segments = list(disk)?;
     let made = segments.first().map_or(0, |first| first.made);
     Ok((made, segments.iter().map(|segment| segment.latest).max().unwrap_or(0)))
@@ -399,6 +399,6 @@ pub(super) fn speed(text: &str) -> Result<Speed> {
     let times = text.strip_suffix('x').and_then(|times| times.parse::<f64>().ok());
     match times.filter(|times| times.is_finite() && *times > 0.0) {
         Some(times) => Ok(Speed::Times(times)),
-        None => Err(Error::config(format!("read the speed {text:?}: write `max`, or a factor such as `10x`"))),
+        None => Err(Error::config(format!("cannot read the speed {text:?}: write `max`, or a factor such as `10x`"))),
     }
 }

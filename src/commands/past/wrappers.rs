@@ -34,12 +34,12 @@ impl Source for NoResync {
         self.0.keep(from)
     }
 
-    fn concern(&self) -> Option<String> {
-        self.0.concern()
+    fn problem(&self) -> Option<String> {
+        self.0.problem()
     }
 
-    fn strained(&self) -> bool {
-        self.0.strained()
+    fn is_near_limit(&self) -> bool {
+        self.0.is_near_limit()
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
@@ -91,8 +91,8 @@ impl Sink for KeepExisting {
         Box::pin(async move { self.0.claim(&Claim { foreign: true, ..claim.clone() }).await })
     }
 
-    fn beat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        self.0.beat(stream, lane, epoch)
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        self.0.heartbeat(stream, lane, epoch)
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
@@ -107,8 +107,8 @@ impl Sink for KeepExisting {
                 return Ok(lost);
             }
             Err(Error::config(format!(
-                "continue an unfinished restore or replay: the destination has lost the tables {}; bring them back \
-                 with their rows, or start again in another destination",
+                "cannot continue an unfinished restore or replay: the destination has lost the tables {}; bring them \
+                 back with their rows, or start again in another destination",
                 lost.join(", ")
             )))
         })
@@ -127,8 +127,8 @@ impl Sink for KeepExisting {
     }
 }
 
-/// Wraps a destination's store and returns no ranges, so that the engine never scans data that the stream did not
-/// write.
+/// Wraps a destination's store and reports no key ranges to scan. So the engine never reads data that this stream did
+/// not write.
 pub(super) struct NoScan(pub(super) Arc<dyn Store>);
 
 impl Store for NoScan {
@@ -164,7 +164,7 @@ impl Store for NoScan {
         self.0.visible()
     }
 
-    /// Returns `None`, because a frozen view would have ranges again.
+    /// Returns `None`. A frozen view of the inner store would bypass this wrapper, and let the engine scan its ranges.
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
         Box::pin(async { Ok(None) })
     }

@@ -10,7 +10,7 @@ use crate::commands::local::Local;
 use crate::commands::owner::{self, Ownership};
 use crate::commands::promote::{Receipt, Source};
 use crate::commands::route::Route;
-use crate::commands::run::Work;
+use crate::commands::run::Pipelines;
 use crate::commands::{shared, status, verify};
 use crate::config::{Config, Pipeline};
 use crate::engine::status::{Shared, State, Status};
@@ -19,12 +19,12 @@ use crate::model::Checkpoint;
 use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long a running process may take to accept the request to stop.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long a running process may take to finish its writes, and how long a copy may make no progress while its
 /// source answers.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// LIMIT: how long a copy may make no progress while its pipeline reads the journal. A journal that ends before the
-/// copy's last resync has no new changes for the copy.
+/// LIMIT: how long to wait for more changes from the journal before giving up. The copy may never reach the journal's
+/// last position: a journal that ends before the copy's last resync has no new changes for it.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll a status or a lock.
 const POLL: Duration = Duration::from_millis(50);
@@ -47,8 +47,7 @@ pub async fn stop_others(config: &Config) -> Result<()> {
     while let Some(local) = all.iter().find(|local| local.lock_journal().is_err()) {
         if begun.elapsed() > TIMEOUT {
             return Err(Error::config(format!(
-                "promote: a process still writes the journal in {}; stop the service, or `driftless capture`, and try \
-                 again",
+                "a process still writes the journal in {}; stop the service, or `driftless capture`, and try again",
                 local.dir().display()
             )));
         }
@@ -69,20 +68,21 @@ pub async fn own(local: &Local) -> Result<Ownership> {
             return Ok(ownership);
         }
         // If the process does not answer, it may be about to end.
-        drop(control::ask(local, Request::Stop, ANSWER).await);
+        drop(control::ask(local, Request::Stop, ANSWER_TIMEOUT).await);
         tokio::time::sleep(POLL).await;
     }
     let file = local.file("owner");
     Err(Error::transient(format!(
-        "stop the process that runs this pipeline: it does not end; find it with `fuser {}`, end it with `kill -9`, \
-         and try again",
+        "cannot stop the process that runs this pipeline: it does not end; find it with `fuser {}`, end it with \
+         `kill -9`, and try again",
         file.display()
     )))
 }
 
 /// What a copy must have before it may be promoted.
 enum Goal {
-    /// All changes up to the newest head, once the source has reported this many heads. Earlier heads may be stale.
+    /// All changes up to the source's head. Wait until the source's count of head reports has reached this number:
+    /// earlier reports may be stale.
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
@@ -112,7 +112,7 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
             Source::Lost => Goal::Journal(
                 shared::captured(config, pipeline)
                     .unwrap_or_else(|error| {
-                        receipt.warnings.push(format!("the end of the journal cannot be read: {error}"));
+                        receipt.warnings.push(format!("cannot read the end of the journal: {error}"));
                         None
                     })
                     .unwrap_or_default(),
@@ -126,7 +126,7 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
         return Ok(false);
     }
     let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
-    let work = Work::open(config, &lost.collect::<Vec<_>>())?;
+    let work = Pipelines::open(config, &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
     let (stop, stopped) = watch::channel(false);
     let mut running = Box::pin(work.run(Arc::clone(config), true, stopped));
@@ -140,7 +140,7 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
     };
     let done = tokio::select! {
         ended = &mut running => {
-            return Err(ended.err().unwrap_or_else(|| Error::transient("promote: a pipeline has stopped; try again")));
+            return Err(ended.err().unwrap_or_else(|| Error::transient("a pipeline has stopped; try again")));
         }
         done = all => done,
     };
@@ -170,7 +170,7 @@ async fn wait_and_verify(
     if pipeline.is_audit {
         // A comparison of a year of events would take far longer than a failover may.
         let name = &pipeline.name;
-        receipt.warnings.push(format!("the audit events were not compared: `driftless verify -p {name}` was not run"));
+        receipt.warnings.push(format!("`promote` skips `driftless verify -p {name}`: audit events take too long"));
         return Ok(());
     }
     let silent = async {
@@ -180,14 +180,16 @@ async fn wait_and_verify(
     };
     let (verified, _) = tokio::select! {
         compared = Box::pin(verify::verify(config, pipeline, false, false, 0)) => compared?,
-        () = silent => return Err(Error::transient("compare both sides: the source has stopped answering; try again")),
+        () = silent => {
+            return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
+        }
     };
     if verified.left_out > 0 {
         receipt.warnings.push(format!("the copy lacks {} items that its store cannot hold", verified.left_out));
     }
     if !verified.equal {
         return Err(Error::config(format!(
-            "promote {}: the copy differs from the source (items: {}); stop any auth server that still writes to the \
+            "{}: the copy differs from the source (items: {}); stop any auth server that still writes to the \
              source, and correct the copy with `driftless verify --repair`",
             pipeline.name,
             verified.missing + verified.extra + verified.different + verified.unsettled
@@ -200,11 +202,11 @@ async fn wait_and_verify(
 /// Waits until `goal` is reached.
 async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
     let (mut last, mut since) = (None, Instant::now());
-    let mut patience = TIMEOUT;
-    while since.elapsed() < patience {
+    let mut timeout = TIMEOUT;
+    while since.elapsed() < timeout {
         let status = shared.get();
         let is_open = matches!(status.state, State::CatchingUp | State::Following);
-        patience = match goal {
+        timeout = match goal {
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             Goal::Head(_) | Goal::Journal(_) => TIMEOUT,
         };
@@ -213,7 +215,7 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal) -> Result<()
         }
         if status.state == State::Standby {
             // A supervisor has started the stopped process again.
-            drop(control::ask(local, Request::Stop, ANSWER).await);
+            drop(control::ask(local, Request::Stop, ANSWER_TIMEOUT).await);
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
         if reached != last {
@@ -223,5 +225,6 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal) -> Result<()
     }
     let why = crate::commands::view::reason(&shared.get());
     let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
-    Err(Error::transient(format!("copy the last changes: nothing has arrived for {} s: {why}", patience.as_secs())))
+    let seconds = timeout.as_secs();
+    Err(Error::transient(format!("cannot copy the last changes: nothing has arrived for {seconds} s: {why}")))
 }

@@ -1,17 +1,17 @@
 //! Reads and writes the promotion mark, which says that a store is the live one; see [`Promotion`].
 //!
-//! When a later promotion makes the other side the live store, driftless replaces the old mark by an end mark. The end
-//! mark tells later processes that this side is a copy again, even if the other side does not answer.
+//! A later promotion may make the other side the live store. driftless then replaces the old promotion mark with an
+//! *end mark*, which says that this store is a copy again. So a process can learn that without asking the other side.
 
 use std::time::Duration;
 
 use crate::backends::endpoint::Endpoint;
-use crate::commands::promote::{Receipt, guard};
-use crate::commands::route::Route;
+use crate::commands::promote::Receipt;
+use crate::commands::route::{Route, sink_of};
 use crate::commands::status::inspect;
+use crate::commands::wall_clock;
 use crate::config::{Pipeline, Snapshot};
-use crate::engine::clock::{Clock as _, RealClock};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::model::{Claim, Micros, Owner, Promotion};
 
 /// LIMIT: how long the source may take to read or write its promotion mark.
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// When the destination does not answer.
 pub async fn read(route: &Route) -> Result<Option<Promotion>> {
-    let Some(guard) = guard(route) else { return Ok(None) };
+    let Some(guard) = route.guard() else { return Ok(None) };
     let Some(mark) = guard.promotion().await? else { return Ok(None) };
     // A PostgreSQL database has one mark for all pipelines. A pipeline that still has its record was not promoted.
     let receipt: Receipt = serde_json::from_str(&mark.receipt).unwrap_or_default();
@@ -36,17 +36,13 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
 /// # Errors
 /// When the destination does not answer, or when another process left a mark at the same moment.
 pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bool) -> Result<Option<String>> {
-    let other = if answers { other(route).await } else { None };
-    let known = known(&route.sink).await?;
+    let other = if answers { source_mark(route).await } else { None };
+    let known = stored_mark(&route.sink).await?;
     // The latest mark counts. So date this one after both earlier marks, even if this machine's clock is behind.
-    let at = [&known.mark, &other]
-        .into_iter()
-        .flatten()
-        .map(|earlier| earlier.at + 1)
-        .fold(RealClock::default().wall(), Micros::max);
+    let at = [&known.mark, &other].into_iter().flatten().map(|earlier| earlier.at + 1).fold(wall_clock(), Micros::max);
     let mut warning = None;
     if let (Some(source), Some(_)) = (&route.source_as_sink, other.filter(Promotion::is_live)) {
-        let ended = async { write(source, owner, &Promotion::ended(at), self::known(source).await?.epoch).await };
+        let ended = async { write(source, owner, &Promotion::ended(at), stored_mark(source).await?.epoch).await };
         let ended = tokio::time::timeout(TIMEOUT, ended).await;
         warning = (!matches!(ended, Ok(Ok(())))).then(|| {
             "`driftless gate` may still let auth servers start on the old source; start none there until driftless \
@@ -58,20 +54,22 @@ pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bo
     Ok(warning)
 }
 
-/// Replaces the destination's promotion mark by an end mark if the source was promoted later, or if the user lets
-/// driftless write over a live cluster. In the second case, keeps the mark if the destination will refuse the stream
-/// anyway. Call this before the first write.
+/// Records that a promoted destination is a copy again, by replacing its promotion mark with an end mark. Call this
+/// before the first write. It replaces the mark in two cases:
+///
+/// - The source was promoted later than the destination.
+/// - The user lets driftless write over a live cluster, and the destination will accept the stream.
 ///
 /// # Errors
 /// When the destination does not answer.
 pub async fn end_earlier(route: &Route, configured: &Pipeline, owner: &Owner) -> Result<()> {
-    let StoredMark { mark: known, epoch } = known(&route.sink).await?;
+    let StoredMark { mark: known, epoch } = stored_mark(&route.sink).await?;
     let at = match &known {
         Some(known) if route.overwrites => {
             let is_admitted = configured.force || configured.snapshot == Snapshot::Diff;
             (known.is_live() && (is_admitted || inspect(route).await?.is_some())).then_some(known.at)
         }
-        _ => other(route).await.filter(Promotion::is_live).map(|other| other.at),
+        _ => source_mark(route).await.filter(Promotion::is_live).map(|other| other.at),
     };
     match at {
         Some(at) if known.is_none_or(|known| known.at < at || (route.overwrites && known.is_live())) => {
@@ -88,23 +86,21 @@ struct StoredMark {
     epoch: Option<u64>,
 }
 
-async fn known(side: &Endpoint) -> Result<StoredMark> {
-    let sink = side.sink.as_deref().ok_or_else(|| Error::bug("read a mark: the store is not open for writing"))?;
-    let record = sink.inspect(&side.promotion_stream()).await?;
+async fn stored_mark(side: &Endpoint) -> Result<StoredMark> {
+    let record = sink_of(side)?.inspect(&side.promotion_stream()).await?;
     let epoch = record.as_ref().and_then(|record| Some(record.lanes.first()?.epoch));
     Ok(StoredMark { mark: record.as_ref().map(Promotion::of), epoch })
 }
 
 /// Returns the source's promotion mark; `None` if it has none or does not answer.
-async fn other(route: &Route) -> Option<Promotion> {
+async fn source_mark(route: &Route) -> Option<Promotion> {
     let source = route.source_as_sink.as_ref()?;
-    tokio::time::timeout(TIMEOUT, known(source)).await.ok()?.ok()?.mark
+    tokio::time::timeout(TIMEOUT, stored_mark(source)).await.ok()?.ok()?.mark
 }
 
-/// Replaces the mark that has the epoch `seen` by `mark`.
-async fn write(side: &Endpoint, owner: &Owner, mark: &Promotion, seen: Option<u64>) -> Result<()> {
-    let sink = side.sink.as_deref().ok_or_else(|| Error::bug("mark a store: it is not open for writing"))?;
+/// Replaces the mark that has the epoch `seen_epoch` by `mark`.
+async fn write(side: &Endpoint, owner: &Owner, mark: &Promotion, seen_epoch: Option<u64>) -> Result<()> {
     let (stream, owner) = (side.promotion_stream(), owner.clone());
-    let claim = Claim { stream, lane: 0, owner, scope: mark.scope(), seen, still: None, foreign: true };
-    sink.claim(&claim).await.map(drop)
+    let claim = Claim { stream, lane: 0, owner, scope: mark.scope(), seen_epoch, seen_commit: None, foreign: true };
+    sink_of(side)?.claim(&claim).await.map(drop)
 }

@@ -20,13 +20,12 @@ use crate::backends::converters::bodies;
 use crate::commands::cluster::{self, Contents};
 pub(super) use crate::commands::promote::catch_up::own;
 use crate::commands::promote::catch_up::{catch_up, stop_others};
-use crate::commands::promote::seal::{drop_slot, release, seal, sink};
+use crate::commands::promote::seal::{drop_slot, release, seal};
 use crate::commands::route::Route;
 use crate::commands::view::was_consistent;
-use crate::commands::{owner, status};
+use crate::commands::{owner, status, wall_clock};
 use crate::config::{Config, Pipeline};
-use crate::engine::clock::{Clock as _, RealClock};
-use crate::engine::flow::live_cluster::{Guard, time};
+use crate::engine::flow::live_cluster::time;
 use crate::error::{Error, Result};
 use crate::filter::classes::Class;
 use crate::filter::rules::Rules;
@@ -37,7 +36,7 @@ mod catch_up;
 pub mod mark;
 pub mod seal;
 
-/// LIMIT: how long the source may take to name its auth servers.
+/// LIMIT: how long reading the auth servers' heartbeats from the source may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
@@ -69,7 +68,7 @@ pub struct Receipt {
     pub pipeline: String,
     /// Whether the destination is the live store now.
     pub promoted: bool,
-    /// When the destination became the live store, if an earlier call did that.
+    /// When the destination became the live store. Set only if an earlier `promote` did that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promoted_at: Option<String>,
     /// Whether the source answers.
@@ -89,7 +88,8 @@ pub struct Receipt {
     /// The section `storage:` with which auth servers use the copy. Contains no password.
     #[serde(default)]
     pub storage: Map<String, Value>,
-    /// The values of the Helm chart `teleport-cluster` that select the copy. Empty if the chart takes `storage`.
+    /// The values of the Helm chart `teleport-cluster` that select the copy. Empty if the chart has no such values;
+    /// then use `storage`.
     #[serde(default)]
     pub chart_values: BTreeMap<String, String>,
     /// Why the copy cannot be promoted, in one sentence each.
@@ -119,17 +119,18 @@ pub struct Objects {
 ///
 /// # Errors
 /// When the destination does not answer.
-pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
+pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let begun = Instant::now();
     let route = Route::open(config, pipeline)?;
-    let mut receipt = begin(config, pipeline);
+    let mut receipt = new_receipt(config, pipeline);
     if let Some(mark) = mark::read(&route).await? {
         let known: Receipt = serde_json::from_str(&mark.receipt).unwrap_or_default();
         let promoted_at = Some(time(mark.at));
         let Receipt { pipeline, storage, chart_values, with, .. } = receipt;
         return Ok(Receipt { pipeline, promoted: true, promoted_at, storage, chart_values, with, ..known });
     }
-    let (view, head, contents) = tokio::join!(status::one(config, pipeline), status::head(&route), contents(&route));
+    let (view, head, contents) =
+        tokio::join!(status::of_pipeline(config, pipeline), status::head(&route), contents(&route));
     let (view, contents, record) = (view?, contents?, status::inspect(&route).await?);
     if let Err(error) = head {
         (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string()));
@@ -142,6 +143,7 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         _ if view.was_consistent => {}
         Some(record) if status::is_copied_once(record) => receipt.warnings.extend(is_lost.then(|| STALE.to_owned())),
         None if is_lost && is_cluster => receipt.warnings.push(STALE.to_owned()),
+        // Some reasons from `status.rs` and `view.rs` already begin with "the copy is not complete".
         _ if view.reason.starts_with("the copy is") => receipt.refusals.push(view.reason),
         _ => receipt.refusals.push(format!("the copy is not complete: {}", view.reason)),
     }
@@ -154,13 +156,13 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     if is_cluster {
         receipt.refusals.extend(contents.refusals());
         receipt.warnings.extend(contents.warnings());
-        filtered(pipeline, &mut receipt);
+        check_filters(pipeline, &mut receipt);
     }
     receipt.contents = contents;
-    let now = RealClock::default().wall();
+    let now = wall_clock();
     let complete = if is_lost {
         receipt.warnings.extend(route.local.differences());
-        complete(&route, record.as_ref()).await?
+        complete_until(&route, record.as_ref()).await?
     } else {
         receipt.servers = servers(&route).await?;
         Some(now)
@@ -171,8 +173,8 @@ pub async fn look(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     Ok(receipt)
 }
 
-/// Reads what the destination holds. Skips a raw layout: it holds no cluster and may be large, and only the source
-/// knows which tables or keys are copies.
+/// Returns a summary of the cluster in the destination. For `layout: raw`, returns an empty summary: such a destination
+/// holds no cluster and may be large. Also, only the source knows which of its tables or keys were copied.
 async fn contents(route: &Route) -> Result<Contents> {
     match &route.whole_sink {
         Some(store) if route.sink.layout == Layout::Teleport => {
@@ -182,8 +184,8 @@ async fn contents(route: &Route) -> Result<Contents> {
     }
 }
 
-/// Returns a receipt that says how auth servers use the destination.
-fn begin(config: &Config, pipeline: &Pipeline) -> Receipt {
+/// Returns a new receipt with the settings that auth servers need to use the destination.
+fn new_receipt(config: &Config, pipeline: &Pipeline) -> Receipt {
     let mut receipt = Receipt { pipeline: pipeline.name.clone(), ..Receipt::default() };
     if pipeline.dst.layout() == Layout::Teleport {
         let kind = ("type", pipeline.dst.backend().to_string().into());
@@ -217,8 +219,8 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
     // Athena's URI also names a topic, a queue and a table, which driftless does not know.
     if let Some(athena) = copies(ObjectLayout::Athena).next() {
         receipt.warnings.push(format!(
-            "add Athena to `audit_events_uri`, with `locationS3={athena}`, and with this region's `largeEventsS3`, topic, \
-             queue and table"
+            "add Athena to `audit_events_uri`, with `locationS3={athena}`, and with this region's `largeEventsS3`, \
+             topic, queue and table"
         ));
     }
     if !events.is_empty() {
@@ -228,7 +230,7 @@ fn other_backends(config: &Config, receipt: &mut Receipt) {
 }
 
 /// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
-fn filtered(pipeline: &Pipeline, receipt: &mut Receipt) {
+fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
     let Rules { include, exclude, drop, profile, rename, replace } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
         let what =
@@ -241,7 +243,7 @@ fn filtered(pipeline: &Pipeline, receipt: &mut Receipt) {
     }
 }
 
-/// Promotes the destination of each pipeline. `looked` has what [`look`] returned for them. Calls `done` with each
+/// Promotes the destination of each pipeline. `previews` has their receipts from [`preview`]. Calls `done` with each
 /// receipt.
 ///
 /// # Errors
@@ -249,24 +251,24 @@ fn filtered(pipeline: &Pipeline, receipt: &mut Receipt) {
 /// or if the source came back or went away in the meantime.
 pub async fn promote(
     mut config: Config,
-    looked: Vec<Receipt>,
+    previews: Vec<Receipt>,
     confirmed: Confirmed,
     done: &mut dyn FnMut(&Receipt) -> Result<()>,
 ) -> Result<()> {
     let begun = Instant::now();
-    looked.iter().filter(|receipt| !receipt.promoted).try_for_each(|receipt| refuse(receipt, confirmed))?;
-    for (pipeline, receipt) in config.pipelines.iter().zip(&looked).filter(|(_, receipt)| receipt.promoted) {
+    previews.iter().filter(|receipt| !receipt.promoted).try_for_each(|receipt| refuse(receipt, confirmed))?;
+    for (pipeline, receipt) in config.pipelines.iter().zip(&previews).filter(|(_, receipt)| receipt.promoted) {
         // An earlier attempt may have crashed after it marked the destination. Finish its last steps.
         let route = Route::open(&config, pipeline)?;
         let mut receipt = receipt.clone();
         if status::inspect(&route).await?.is_some() {
             let ownership = own(&route.local).await?;
             receipt.warnings.extend(drop_slot(&config, pipeline, &route).await);
-            release(&route, sink(&route)?, ownership.owner()).await?;
+            release(&route, ownership.owner()).await?;
         }
         done(&receipt)?;
     }
-    let mut open: Vec<Receipt> = looked.into_iter().filter(|receipt| !receipt.promoted).collect();
+    let mut open: Vec<Receipt> = previews.into_iter().filter(|receipt| !receipt.promoted).collect();
     config.pipelines.retain(|pipeline| open.iter().any(|open| open.pipeline == pipeline.name));
     if open.is_empty() {
         return Ok(());
@@ -278,7 +280,7 @@ pub async fn promote(
         seal(&config, open, has_run, begun, done).await
     };
     all.await.map_err(|error: Error| {
-        error.during("promote (not finished; run `promote` again, or keep copying with `driftless run`)")
+        error.during("finish the promotion (run `promote` again, or keep copying with `driftless run`)")
     })
 }
 
@@ -291,8 +293,8 @@ pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
         let is_twin = |name: &&String| **name != one.name && config.pipelines.iter().any(|two| two.name == **name);
         if let Some(twin) = one.shares.iter().find(is_twin) {
             return Err(Error::config(format!(
-                "promote {}: {twin} is another copy of the same cluster, and only one copy may become the live store; \
-                 choose one with `-p`",
+                "cannot promote {}: {twin} is another copy of the same cluster, and only one copy may become the live \
+                 store; choose one with `-p`",
                 one.name
             )));
         }
@@ -302,7 +304,7 @@ pub fn refuse_two_copies_of_a_cluster(config: &Config) -> Result<()> {
 
 /// Fails if the copy cannot be promoted, or if the user must confirm something first.
 fn refuse(receipt: &Receipt, confirmed: Confirmed) -> Result<()> {
-    let refused = |why: String| Err(Error::config(format!("promote {}: {why}", receipt.pipeline)));
+    let refused = |why: String| Err(Error::config(format!("cannot promote {}: {why}", receipt.pipeline)));
     if let Some(why) = receipt.refusals.first() {
         return refused(format!("{why}; `driftless status` shows how far the copy is"));
     }
@@ -323,23 +325,18 @@ fn refuse(receipt: &Receipt, confirmed: Confirmed) -> Result<()> {
     Ok(())
 }
 
-/// Returns the guard of the destination; see [`Route::guard`].
-fn guard(route: &Route) -> Option<Guard> {
-    route.guard(Arc::new(RealClock::default()))
-}
-
 /// Returns the auth servers of the source whose last heartbeat is still valid.
 async fn servers(route: &Route) -> Result<Vec<String>> {
-    let Some(guard) = guard(route) else { return Ok(Vec::new()) };
-    let silent = |_| Error::transient("read the heartbeats of the source: it has stopped answering; try again");
+    let Some(guard) = route.guard() else { return Ok(Vec::new()) };
+    let silent = |_| Error::transient("cannot read the heartbeats of the source: it has stopped answering; try again");
     tokio::time::timeout(TIMEOUT, guard.source_servers()).await.map_err(silent)?
 }
 
 /// Returns the time up to which the copy has every change of a lost source, or `None` if it is unknown. The time comes
 /// from the process that ran on this machine, or else from the newest heartbeat in the copy.
-async fn complete(route: &Route, record: Option<&StreamRecord>) -> Result<Option<Micros>> {
+async fn complete_until(route: &Route, record: Option<&StreamRecord>) -> Result<Option<Micros>> {
     let is_ours = record.is_some_and(|record| owner::peek(&route.local).as_ref() == Some(&record.owner));
-    match (route.local.complete().filter(|_| is_ours), guard(route)) {
+    match (route.local.complete().filter(|_| is_ours), route.guard()) {
         (None, Some(guard)) => guard.last_heartbeat().await,
         (known, _) => Ok(known),
     }

@@ -3,16 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use crate::commands::owner::Ownership;
+use crate::commands::owner::{self, Ownership};
 use crate::commands::promote::catch_up::own;
 use crate::commands::promote::{Receipt, Source, contents, mark};
-use crate::commands::route::Route;
+use crate::commands::route::{Route, sink_of};
 use crate::commands::view::was_consistent;
-use crate::commands::{shared, status};
+use crate::commands::{status, unchosen_readers};
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Claim, Level, Owner, StreamId, StreamRecord};
-use crate::sink::Sink;
+use crate::model::{Level, Owner, StreamRecord};
 
 /// LIMIT: how long the source may take to drop a slot.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +22,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// LIMIT: how many times to try to claim the lanes while other processes claim them first.
 const TRIES: u32 = 20;
 
-/// A copy that no other process of this machine can write to while this value lives.
+/// A copy with its owner's lock. While this value lives, no other process of this machine can write to the copy.
 struct LockedCopy<'c> {
     pipeline: &'c Pipeline,
     route: Route,
@@ -57,14 +56,14 @@ pub async fn seal(
         receipt.promoted = true;
         receipt.seconds += begun.elapsed().as_secs_f64();
         let marked = Receipt { with: with.clone(), ..receipt.clone() };
-        let written = serde_json::to_string(&marked).map_err(|_| Error::bug("promote: write the receipt"))?;
+        let written = serde_json::to_string(&marked).map_err(|_| Error::bug("cannot write the receipt"))?;
         let warning = mark::set_live(route, ownership.owner(), written, receipt.source == Source::Answers).await?;
         receipt.warnings.extend(warning);
     }
     for LockedCopy { pipeline, route, ownership, receipt } in &mut all {
         // Remove the record last: as long as it exists, the next `promote` repeats these steps.
         receipt.warnings.extend(drop_slot(config, pipeline, route).await);
-        release(route, sink(route)?, ownership.owner()).await?;
+        release(route, ownership.owner()).await?;
         done(receipt)?;
     }
     Ok(())
@@ -76,16 +75,16 @@ impl LockedCopy<'_> {
         let (name, route) = (&self.pipeline.name, &self.route);
         let head = tokio::time::timeout(LOST_SOURCE_WAIT, status::head(route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
-            return Err(Error::transient(format!("promote {name}: the source answers again; start `promote` again")));
+            return Err(Error::transient(format!("{name}: the source answers again; start `promote` again")));
         }
         if has_run {
             self.receipt.contents = contents(route).await?;
         }
-        let record = fence(sink(route)?, &route.stream, self.ownership.owner()).await?;
+        let record = fence(route, self.ownership.owner()).await?;
         if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
-                "promote {name}: a resync is correcting the copy; wait until it is complete"
+                "{name}: a resync is correcting the copy; wait until it is complete"
             )));
         }
         Ok(())
@@ -94,9 +93,9 @@ impl LockedCopy<'_> {
 
 /// Removes the pipeline's records from the destination. Tries again if another process claims the pipeline at the same
 /// time. After a promotion, that process finds the mark and writes nothing.
-pub async fn release(route: &Route, sink: &dyn Sink, owner: &Owner) -> Result<()> {
-    while let Some(record) = fence(sink, &route.stream, owner).await? {
-        match sink.forget(&route.stream, &record).await {
+pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
+    while let Some(record) = fence(route, owner).await? {
+        match sink_of(&route.sink)?.forget(&route.stream, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}
             forgotten => return forgotten,
         }
@@ -106,8 +105,7 @@ pub async fn release(route: &Route, sink: &dyn Sink, owner: &Owner) -> Result<()
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
 pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route) -> Option<String> {
-    let others = pipeline.shares.iter().any(|name| !config.pipelines.iter().any(|one| one.name == *name));
-    if !route.source.has_slot() || (others && shared::is_journaled(pipeline)) {
+    if !route.source.has_slot() || !unchosen_readers(config, pipeline).is_empty() {
         return None;
     }
     let dropped = tokio::time::timeout(TIMEOUT, route.source.drop_slot()).await;
@@ -121,24 +119,14 @@ pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route) -> O
     })
 }
 
-/// Returns the destination of a route.
-///
-/// # Errors
-/// Bug, if the route was opened without one.
-pub fn sink(route: &Route) -> Result<&dyn Sink> {
-    route.sink.sink.as_deref().ok_or_else(|| Error::bug("promote: no destination is open"))
-}
-
 /// Claims every lane of a stream, so that no earlier process can commit any more. Returns the stream's record, or
 /// `None` if there is none.
-async fn fence(sink: &dyn Sink, stream: &StreamId, owner: &Owner) -> Result<Option<StreamRecord>> {
+async fn fence(route: &Route, owner: &Owner) -> Result<Option<StreamRecord>> {
+    let (sink, stream) = (sink_of(&route.sink)?, &route.stream);
     for _ in 0..TRIES {
         let Some(record) = sink.inspect(stream).await? else { return Ok(None) };
         let mut claimed = Ok(());
-        for (lane, known) in (0..).zip(&record.lanes) {
-            let (stream, owner, scope) = (stream.clone(), owner.clone(), record.scope.clone());
-            let (seen, foreign) = (Some(known.epoch), record.foreign);
-            let claim = Claim { stream, lane, owner, scope, seen, still: None, foreign };
+        for claim in owner::claims(stream, &record, owner) {
             claimed = sink.claim(&claim).await.map(drop);
             if claimed.is_err() {
                 break;
@@ -150,5 +138,5 @@ async fn fence(sink: &dyn Sink, stream: &StreamId, owner: &Owner) -> Result<Opti
             Err(error) => return Err(error),
         }
     }
-    Err(Error::transient(format!("promote {stream}: other processes keep claiming the pipeline; stop them")))
+    Err(Error::transient(format!("cannot claim {stream}: other processes keep claiming the pipeline; stop them")))
 }

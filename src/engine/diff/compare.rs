@@ -57,11 +57,8 @@ pub fn extras(
     let held = by_key(source);
     let mut extras = Vec::new();
     for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
-        let there = match held.get(row.key) {
-            Some(&at) => !converter.expired(source.row(at), false, now)?,
-            None => false,
-        };
-        if !there {
+        let is_absent = held.get(row.key).map_or(Ok(true), |&at| converter.expired(source.row(at), false, now))?;
+        if is_absent {
             extras.push((index, converter.expired(row, true, now)?));
         }
     }

@@ -13,8 +13,8 @@ use crate::store::Store;
 /// LIMIT: keys in the first request. Most pages have fewer, and take one request.
 const FIRST: usize = 256;
 
-/// LIMIT: largest size of one answer in bytes, estimated from earlier answers. It has room for several pages. So with
-/// rows of ordinary size, the second request gets all remaining rows.
+/// LIMIT: bytes of rows to request at once. The size of a row is estimated from earlier answers. The limit is several
+/// pages, so with rows of ordinary size the second request gets all remaining rows.
 const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.
@@ -23,7 +23,7 @@ struct Chunks {
     left: Vec<usize>,
     /// How many indices of `left` to request next.
     fit: usize,
-    /// Bytes per requested key: the highest average of any answer so far.
+    /// The expected bytes for each requested key: the highest average of any answer so far.
     each: usize,
 }
 

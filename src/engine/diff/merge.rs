@@ -27,7 +27,8 @@ impl Page {
         (0..self.rows.len()).filter(|index| !self.paired[*index]).map(|index| (index, self.rows.key(index))).unzip()
     }
 
-    /// Returns the last key. Returns `None` if that row is paired, because the other scan has then passed this page.
+    /// Returns the key of the page's last row. Returns `None` if that row is paired, because the other scan has then
+    /// reached the end of this page.
     fn unpaired_end(&self) -> Option<&[u8]> {
         self.rows.len().checked_sub(1).filter(|last| !self.paired[*last]).map(|last| self.rows.key(last))
     }
@@ -39,8 +40,8 @@ pub(super) enum Finished {
     Sink(Page),
 }
 
-/// Compares the rows that both current pages have, and takes out the page that ends first. A page is `None` after the
-/// end of its scan. Returns `None` when both scans have ended.
+/// Pairs and compares the rows of the two current pages, then removes and returns the page that ends first. `source` or
+/// `sink` is `None` once its scan has ended. Returns `None` when both scans have ended.
 pub(super) fn step(
     source: &mut Option<Page>,
     sink: &mut Option<Page>,

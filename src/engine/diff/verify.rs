@@ -34,8 +34,8 @@ use crate::telemetry::waits::Waiting;
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
 
-/// LIMIT: pause before each of the first four checks of the values of sequences. The source's stream reads these values
-/// only every two seconds.
+/// LIMIT: pause before a check of sequence values, which reach the copy late: the source's stream reads them only every
+/// two seconds. Only the first four checks pause.
 const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
@@ -95,9 +95,9 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Returns whether no row is missing, extra or different.
-    pub fn equal(&self) -> bool {
-        self.missing + self.extra + self.different == 0
+    /// Returns the number of rows that are missing, extra or different.
+    pub fn differences(&self) -> u64 {
+        self.missing + self.extra + self.different
     }
 
     /// Adds the verdict on a part of the rows. `show` is the number of differing keys to name.
@@ -113,7 +113,7 @@ impl Verdict {
         self.samples.truncate(show);
     }
 
-    fn differs(&mut self, table: &str, key: &[u8], difference: Difference, show: usize) {
+    fn count_difference(&mut self, table: &str, key: &[u8], difference: Difference, show: usize) {
         match difference {
             Difference::Missing => self.missing += 1,
             Difference::Extra => self.extra += 1,
@@ -203,18 +203,19 @@ async fn compare_part(sides: &Sides, table: &Arc<Table>, part: &Part, show: usiz
                             verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
                         }
                     }
-                    judge(sides, table, suspects_of_source(sides, table, page).await?, show, &mut verdict).await?;
+                    recheck(sides, table, suspects_of_source(sides, table, page).await?, show, &mut verdict).await?;
                     source = sources.recv().await;
                 }
                 Finished::Sink(page) => {
-                    judge(sides, table, suspects_of_sink(sides, table, page).await?, show, &mut verdict).await?;
+                    recheck(sides, table, suspects_of_sink(sides, table, page).await?, show, &mut verdict).await?;
                     sink = sinks.recv().await;
                 }
             }
         }
         Ok(verdict)
     };
-    // The scans run while the comparison waits, so no store is left with an answer that is half read.
+    // Keep polling both scans while the comparison waits. Otherwise a store's connection could stay blocked by a
+    // half-read answer.
     tokio::try_join!(source_scan, sink_scan, compared).map(|((), (), verdict)| verdict)
 }
 
@@ -241,7 +242,7 @@ async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Re
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
         let found = compare::against_sink(&page.rows, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
-        // The sink's scan finds the extra rows. They must not count twice.
+        // Skip extra rows: the scan of the sink finds them, and they must not count twice.
         suspects.extend(found.into_iter().filter(|(_, found)| *found != Difference::Extra).map(|(index, _)| index));
     }
     Ok(suspects.into_iter().map(|index| Suspect::new(page.rows.key(index))).collect())
@@ -271,7 +272,7 @@ struct Suspect {
     differed: Option<[Option<Body>; 2]>,
 }
 
-/// A hash of a body, to save memory. A collision costs at most one more check.
+/// The hash of a row's body, kept instead of the body to save memory. A collision costs at most one more check.
 type Body = u64;
 
 const HASHER: FixedState = FixedState::with_seed(0x0076_6572_6966_7900);
@@ -291,7 +292,7 @@ fn keys(suspects: &[Suspect]) -> Vec<&[u8]> {
 }
 
 /// Checks the keys in `suspects` until each is equal, different, or has changed during every check.
-async fn judge(
+async fn recheck(
     sides: &Sides,
     table: &Arc<Table>,
     mut suspects: Vec<Suspect>,
@@ -302,7 +303,7 @@ async fn judge(
         if suspects.is_empty() {
             return Ok(());
         }
-        remember(sides, table, &mut suspects).await?;
+        hash_source_rows(sides, table, &mut suspects).await?;
         let head = sides.source.head().await?.tail();
         if verdict.live {
             // If the source does not know its head, the sink's progress cannot be measured.
@@ -320,7 +321,7 @@ async fn judge(
 }
 
 /// Stores the hash of each key's source body in `before`.
-async fn remember(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -> Result<()> {
+async fn hash_source_rows(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -> Result<()> {
     let mut found = vec![None; suspects.len()];
     let mut source = Lookup::new(sides.source_store.as_ref(), table, keys(suspects));
     while let Some((asked, rows)) = source.next().await? {
@@ -333,8 +334,8 @@ async fn remember(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -
     Ok(())
 }
 
-/// Compares the keys in `suspects` once, and returns those that need another check. `show` is the largest number of
-/// differing keys to name, or `None` if differing keys need another check, too.
+/// Compares the keys in `suspects` once, and returns those that need another check. With `show`, confirmed differences
+/// go into `verdict`, which names at most `show` keys. Without it, they are checked again, too.
 async fn check_once(
     sides: &Sides,
     table: &Arc<Table>,
@@ -353,11 +354,11 @@ async fn check_once(
             for suspect in among.into_iter().map(|index| &suspects[asked[index]]) {
                 let key = suspect.key.as_slice();
                 let both = [here.get(key).map(|&at| rows.row(at)), there.get(key).map(|&at| held.row(at))];
-                match find(sides.converter.as_ref(), sides.clock.wall(), suspect, both, verdict.live)? {
-                    Found::Equal => {}
-                    Found::Unclear(differed) => again.push(Suspect { differed, ..Suspect::new(key) }),
-                    Found::Differs(difference) => match show {
-                        Some(show) => verdict.differs(&table.name, key, difference, show),
+                match judge_key(sides.converter.as_ref(), sides.clock.wall(), suspect, both, verdict.live)? {
+                    Outcome::Equal => {}
+                    Outcome::Unclear(differed) => again.push(Suspect { differed, ..Suspect::new(key) }),
+                    Outcome::Differs(difference) => match show {
+                        Some(show) => verdict.count_difference(&table.name, key, difference, show),
                         None => again.push(Suspect { differed: suspect.differed, ..Suspect::new(key) }),
                     },
                 }
@@ -368,24 +369,24 @@ async fn check_once(
 }
 
 /// The result of one check of a key.
-enum Found {
+enum Outcome {
     Equal,
     Differs(Difference),
-    /// The key has changed, or differs in another way than at the last check.
+    /// The key needs another check: its source row has changed, or the previous check did not find the same difference.
     Unclear(Option<[Option<Body>; 2]>),
 }
 
 /// Judges a key by its current rows in source and sink. If no process advances the frontier (`live` is false), one
 /// check decides.
-fn find(
+fn judge_key(
     converter: &dyn Converter,
     now: Micros,
     suspect: &Suspect,
     [new, held]: [Option<Row<'_>>; 2],
     live: bool,
-) -> Result<Found> {
+) -> Result<Outcome> {
     if live && suspect.before != body(new) {
-        return Ok(Found::Unclear(None));
+        return Ok(Outcome::Unclear(None));
     }
     let bodies = [body(new), body(held)];
     let new = match new {
@@ -397,14 +398,14 @@ fn find(
         _ => None,
     };
     let difference = match (new, held) {
-        (None, None) => return Ok(Found::Equal),
+        (None, None) => return Ok(Outcome::Equal),
         (Some(_), None) => Difference::Missing,
         (None, Some(_)) => Difference::Extra,
-        (Some(row), Some(held)) if converter.same(row, held)? => return Ok(Found::Equal),
+        (Some(row), Some(held)) if converter.same(row, held)? => return Ok(Outcome::Equal),
         (Some(_), Some(_)) => Difference::Different,
     };
     let again = Some(bodies);
-    Ok(if live && suspect.differed != again { Found::Unclear(again) } else { Found::Differs(difference) })
+    Ok(if live && suspect.differed != again { Outcome::Unclear(again) } else { Outcome::Differs(difference) })
 }
 
 /// Waits until the frontier covers `head`. Returns false if the frontier stands still for longer than
@@ -421,7 +422,7 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
         }
         if record.format > crate::model::StreamRecord::FORMAT {
             return Err(Error::config(format!(
-                "read the record of {}: it was written by a newer driftless; use that version to verify",
+                "cannot read the record of {}: it was written by a newer driftless; use that version to verify",
                 sides.stream
             )));
         }
@@ -453,21 +454,21 @@ mod tests {
         let converter = memory::converter();
         let check_once = |before, differed, both, live| {
             let suspect = Suspect { before: body(before), differed, ..Suspect::new(b"k") };
-            find(&*converter, 0, &suspect, both, live).unwrap()
+            judge_key(&*converter, 0, &suspect, both, live).unwrap()
         };
         // The source had `two` in between, and the sink has received it.
-        let Found::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
+        let Outcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
             panic!("a single comparison decides nothing")
         };
-        assert!(matches!(check_once(two, Some(seen), [two, two], true), Found::Equal));
-        assert!(matches!(check_once(two, Some(seen), [one, two], true), Found::Unclear(None)));
+        assert!(matches!(check_once(two, Some(seen), [two, two], true), Outcome::Equal));
+        assert!(matches!(check_once(two, Some(seen), [one, two], true), Outcome::Unclear(None)));
         assert!(
-            matches!(check_once(two, Some(seen), [two, one], true), Found::Unclear(Some(_))),
+            matches!(check_once(two, Some(seen), [two, one], true), Outcome::Unclear(Some(_))),
             "the row differs in another way than before"
         );
-        assert!(matches!(check_once(one, Some(seen), [one, two], true), Found::Differs(Difference::Different)));
+        assert!(matches!(check_once(one, Some(seen), [one, two], true), Outcome::Differs(Difference::Different)));
         assert!(
-            matches!(check_once(one, None, [one, None], false), Found::Differs(Difference::Missing)),
+            matches!(check_once(one, None, [one, None], false), Outcome::Differs(Difference::Missing)),
             "no process runs, so one comparison is enough"
         );
     }

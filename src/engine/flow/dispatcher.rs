@@ -26,7 +26,8 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher for the lanes behind `inboxes`. It tells `guard` which heartbeats go to the sink.
+    /// Creates a dispatcher that feeds one lane through each of `inboxes`. It tells `guard` which heartbeats of auth
+    /// servers it copies to the sink.
     pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<Guard>>) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a stream has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
@@ -80,7 +81,7 @@ impl Dispatcher {
         &self.frontier
     }
 
-    /// Advances the frontier by what the lanes have published. Returns true if it moved.
+    /// Advances the frontier to the progress that the lanes have reported. Returns true if it moved.
     pub fn advance(&mut self) -> bool {
         self.frontier.advance()
     }
@@ -111,9 +112,9 @@ impl Dispatcher {
     fn note_open(&mut self, batch: &Batch) {
         let reached = if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() };
         // A repeated position from before the open transaction does not end that transaction.
-        let goes_on = |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;
-        let still = self.open.take().filter(goes_on);
-        self.open = still.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
+        let stays_open = |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;
+        let earlier = self.open.take().filter(stays_open);
+        self.open = earlier.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
     }
 
     fn send(&mut self, batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {

@@ -1,16 +1,16 @@
 //! Forgets closed partitions that the source no longer lists. A closed partition never gets another change. Pure.
 //!
-//! A lane that has forgotten a closed partition looks like one that never knew it. So lanes forget its end in two
-//! steps. First every lane replaces the end by `!over/<partition>`, in one commit. Once that is durable in all lanes,
-//! they drop this mark.
+//! If a partition is missing in a lane's checkpoint, the lane may have finished it or never begun it. So lanes forget a
+//! closed partition in two steps. First, every lane replaces the partition's `End` position by the mark
+//! `!over/<partition>`, in one commit. Once that is durable in all lanes, they drop the mark.
 //!
-//! Invariant: forgetting never leaves one lane with the end and another one with nothing. After a crash, a mark in any
-//! lane proves that every lane has committed the whole partition. Each lane has the mark, still has the end, or has
-//! dropped both. So the next owner repeats the first step.
+//! Invariant: no lane drops the mark while another lane still has the `End` position. After a crash, a mark in any lane
+//! proves that every lane has committed the whole partition. Each lane then has the mark, still has the `End` position,
+//! or has dropped both. So the next owner repeats the first step.
 //!
-//! Decision 0020 says why a source may stop listing a closed partition. The engine requests the source's head. It
-//! forgets a partition that is missing there if all lanes had committed the partition's end before the request. The
-//! lanes must also know every partition in the head, because the closed partition's children are among them.
+//! The engine forgets a partition that is missing in the source's head (decision 0020), on two conditions. All lanes
+//! had committed the partition's end before the head was requested. And the lanes know every partition in that head,
+//! because the closed partition's children are among them.
 
 use std::collections::BTreeSet;
 
@@ -40,10 +40,10 @@ fn marked(name: &PartitionId) -> Option<PartitionId> {
     if let Some(StreamMark::Ended(partition)) = StreamMark::of(name) { Some(PartitionId::new(partition)) } else { None }
 }
 
-/// The closed partitions that may be forgotten.
+/// Tracks which closed partitions the lanes may remove from their checkpoints.
 #[derive(Clone, Debug, Default)]
 pub struct EndedPartitions {
-    /// Partitions that some lane was forgetting when it was claimed.
+    /// Partitions whose removal the previous session began but did not finish.
     begun: Vec<PartitionId>,
     /// Partitions that were closed in all lanes when a head was requested.
     asked: Vec<PartitionId>,
@@ -65,8 +65,8 @@ impl EndedPartitions {
         Self { begun: begun.into_iter().collect(), ..Self::default() }
     }
 
-    /// If a crash has interrupted the forgetting, returns the step that makes the lanes equal again. Only the first
-    /// call returns it. Make it durable in all lanes before you do anything else.
+    /// If a crash has left some lanes with a closed partition that others were removing, returns the step that makes
+    /// all lanes remove it. Later calls return `None`. Commit this step in all lanes before any other work.
     pub fn recovery_step(&mut self) -> Option<Step> {
         Step::first(std::mem::take(&mut self.begun))
     }
@@ -84,8 +84,9 @@ impl EndedPartitions {
         self.gone.retain(|partition| !head.is_empty() && !head.names(partition));
     }
 
-    /// Returns the next step, if there is one. `frontier` is the checkpoint that all lanes have passed. `routed` is the
-    /// position up to which changes were passed to the lanes. `head` is the source's newest head.
+    /// Returns the next step that removes closed partitions from the lanes' checkpoints, if there is one. `frontier` is
+    /// the checkpoint that all lanes have passed. `routed` is the position up to which changes were passed to the
+    /// lanes. `head` is the source's newest head.
     pub fn next(&self, frontier: &Checkpoint, routed: &Checkpoint, head: &Checkpoint) -> Option<Step> {
         let marks = frontier.iter().map(|(name, _)| name).filter(|name| marked(name).is_some() && routed.names(name));
         let marks: Vec<_> = marks.cloned().collect();

@@ -20,9 +20,8 @@ pub struct Frontier {
     changes_open: u64,
 }
 
-/// LIMIT: dispatches that are tracked separately. Further ones are merged into the last. The pool limits only
-/// dispatches with changes. Those without changes accumulate if the sink is unreachable while a filter leaves out all
-/// changes.
+/// LIMIT: how many dispatches are tracked separately. Further ones are merged into the last. The pool of batches does
+/// not limit dispatches without changes. These pile up if the sink is unreachable while a filter leaves out everything.
 const OPEN_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -74,7 +73,7 @@ impl Frontier {
     /// Advances past every dispatch that is durable in every lane. Returns true if the frontier moved.
     pub fn advance(&mut self) -> bool {
         let done = self.lanes.iter().map(Progress::get).min().unwrap_or(0);
-        assert!(done < self.next_seq, "a lane reports only dispatches that exist");
+        assert!(done < self.next_seq, "a lane must report only dispatches that exist");
         let mut moved = false;
         while let Some(front) = self.open.pop_front_if(|front| front.last <= done) {
             self.changes_open -= front.changes;

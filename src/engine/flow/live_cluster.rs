@@ -42,32 +42,36 @@ type Heartbeats = BTreeMap<String, Micros>;
 /// Returns the newest heartbeat that proves that a cluster runs on the destination. `there` has the heartbeats of the
 /// destination, and `source` those of the source.
 ///
-/// A server is alive if its heartbeat has not expired at `now`. The server's clock may be slow, so a server is also
-/// alive if it has written a heartbeat since the last check, which found `before`.
+/// A server is alive if its heartbeat has not expired at `now`. The server's clock may be slow. So a server is also
+/// alive if its heartbeat is newer than in `before`, the heartbeats that the last check found.
 pub fn live<'h>(
     there: &'h [Heartbeat],
     before: Option<&Heartbeats>,
     source: &Heartbeats,
     now: Micros,
 ) -> Option<&'h Heartbeat> {
-    let is_newer =
-        |known: &Heartbeats, beat: &Heartbeat| known.get(&beat.server).is_none_or(|until| beat.until > *until);
-    let is_alive = |beat: &Heartbeat| beat.until > now || before.is_some_and(|before| is_newer(before, beat));
-    there.iter().filter(|beat| is_newer(source, beat) && is_alive(beat)).max_by_key(|beat| beat.until)
+    let is_newer = |known: &Heartbeats, heartbeat: &Heartbeat| {
+        known.get(&heartbeat.server).is_none_or(|until| heartbeat.until > *until)
+    };
+    let is_alive =
+        |heartbeat: &Heartbeat| heartbeat.until > now || before.is_some_and(|before| is_newer(before, heartbeat));
+    there
+        .iter()
+        .filter(|heartbeat| is_newer(source, heartbeat) && is_alive(heartbeat))
+        .max_by_key(|heartbeat| heartbeat.until)
 }
 
-/// The heartbeats that the guard knows.
 #[derive(Debug, Default)]
-struct Seen {
+struct KnownHeartbeats {
     /// The newest heartbeats that the source had.
     source: Heartbeats,
     /// The heartbeats that the destination had when it was last read.
     before: Option<Heartbeats>,
-    /// Whether the lanes' checkpoints may lack some heartbeats in `source`.
+    /// Whether `source` may have heartbeats that are not yet saved in the lanes' checkpoints.
     unwritten: bool,
 }
 
-impl Seen {
+impl KnownHeartbeats {
     fn learn(&mut self, server: &str, until: Micros) {
         if self.source.get(server).is_none_or(|known| *known < until) {
             self.source.insert(server.to_owned(), until);
@@ -80,7 +84,8 @@ impl Seen {
 pub struct AskPromotions {
     /// Reads the mark of the destination.
     pub sink: AskPromotion,
-    /// Reads the mark that the source got when it was a destination. `None` if the source is a past state.
+    /// Reads the mark of the source, which may have been promoted earlier. `None` if the source is a past state from a
+    /// journal.
     pub source: Option<AskPromotion>,
 }
 
@@ -96,7 +101,7 @@ pub struct Guard {
     source: Option<Arc<dyn Store>>,
     sink: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
-    seen: Mutex<Seen>,
+    seen: Mutex<KnownHeartbeats>,
 }
 
 impl Guard {
@@ -137,20 +142,19 @@ impl Guard {
     /// Loads the source's heartbeats that earlier sessions have saved in the stream's record.
     pub fn recall(&self, record: Option<&StreamRecord>) {
         let mut seen = self.seen();
-        for (partition, position) in
-            record.iter().flat_map(|record| &record.lanes).flat_map(|lane| lane.checkpoint.iter())
-        {
+        let lanes = record.iter().flat_map(|record| &record.lanes);
+        for (mark, position) in lanes.flat_map(|lane| lane.checkpoint.marks()) {
             let until = position.boundary().and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
-            if let (Some(StreamMark::Heartbeat(server)), Some(until)) = (StreamMark::of(partition), until) {
+            if let (StreamMark::Heartbeat(server), Some(until)) = (mark, until) {
                 seen.learn(server, until);
             }
         }
-        // Marks that an earlier session had in flight may never have become durable.
+        // Save the heartbeats again: the last commits of an earlier session may have been lost.
         seen.unwritten = true;
     }
 
-    /// Returns the mark that `promote` has left at the destination. `None` if there is none, or if the source has a
-    /// later one: then the source is the live store.
+    /// Returns the mark that `promote` has left at the destination, if there is one. Returns `None` if the source was
+    /// promoted later, because the cluster then runs on the source.
     ///
     /// # Errors
     /// When the destination does not answer.
@@ -176,9 +180,11 @@ impl Guard {
     pub async fn source_servers(&self) -> Result<Vec<String>> {
         let Some(source) = &self.source else { return Ok(Vec::new()) };
         let now = self.clock.wall();
-        let beats = self.read(source.as_ref(), &OnceLock::new(), false).await?;
-        let alive = beats.iter().filter(|beat| beat.until > now);
-        Ok(alive.map(|beat| format!("{}, alive at {}", name(beat), time(now.min(beat.until - VALID)))).collect())
+        let heartbeats = self.read(source.as_ref(), &OnceLock::new(), false).await?;
+        let alive = heartbeats.iter().filter(|heartbeat| heartbeat.until > now);
+        Ok(alive
+            .map(|heartbeat| format!("{}, alive at {}", name(heartbeat), time(now.min(heartbeat.until - VALID))))
+            .collect())
     }
 
     /// Returns the time of the newest auth server heartbeat in the destination, or `None` if there is none. The copy is
@@ -187,8 +193,8 @@ impl Guard {
     /// # Errors
     /// When the destination does not answer.
     pub async fn last_heartbeat(&self) -> Result<Option<Micros>> {
-        let beats = self.read(self.sink.as_ref(), &OnceLock::new(), true).await?;
-        Ok(beats.iter().map(|beat| beat.until - VALID).max().map(|at| at.min(self.clock.wall())))
+        let heartbeats = self.read(self.sink.as_ref(), &OnceLock::new(), true).await?;
+        Ok(heartbeats.iter().map(|heartbeat| heartbeat.until - VALID).max().map(|at| at.min(self.clock.wall())))
     }
 
     /// Fails if the destination was promoted, and the source has no later promotion.
@@ -201,8 +207,8 @@ impl Guard {
         Err(Error::new(
             Fault::Live,
             format!(
-                "write to the destination of {stream}: it was promoted at {at}, so your cluster lives there, and \
-                 driftless writes nothing; to copy the cluster back, use the configuration that \
+                "cannot write to the destination of {stream}: it was promoted at {at}, so your cluster lives there, \
+                 and driftless writes nothing; to copy the cluster back, use the configuration that \
                  `driftless reverse` prints"
             ),
         ))
@@ -213,8 +219,8 @@ impl Guard {
         let Some(prefix) = self.prefix else { return };
         for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(prefix)) {
             // Ignore a row that cannot be read: the lane that writes it reports the error.
-            if let Ok(Some(beat)) = self.converter.heartbeat(row, false) {
-                self.seen().learn(&beat.server, beat.until);
+            if let Ok(Some(heartbeat)) = self.converter.parse_heartbeat(row, false) {
+                self.seen().learn(&heartbeat.server, heartbeat.until);
             }
         }
     }
@@ -244,7 +250,7 @@ impl Guard {
     }
 
     /// Fails if a cluster runs on the destination, or may run there. Reads the source only if the destination has a
-    /// heartbeat that may not be a copy.
+    /// live heartbeat that the guard has not seen at the source.
     async fn check(&self, range: &OnceLock<Range>) -> Result<()> {
         self.refuse_promoted().await?;
         let there = self.read(self.sink.as_ref(), range, true).await?;
@@ -255,12 +261,12 @@ impl Guard {
         };
         if suspect().is_some() {
             let asked = self.ask_source().await;
-            if let Some(beat) = suspect() {
-                let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&beat));
-                return Err(if is_certain { self.refusal(&beat, now) } else { self.uncertain_error(&beat) });
+            if let Some(heartbeat) = suspect() {
+                let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&heartbeat));
+                return Err(if is_certain { self.refusal(&heartbeat, now) } else { self.uncertain_error(&heartbeat) });
             }
         }
-        self.seen().before = Some(there.into_iter().map(|beat| (beat.server, beat.until)).collect());
+        self.seen().before = Some(there.into_iter().map(|heartbeat| (heartbeat.server, heartbeat.until)).collect());
         Ok(())
     }
 
@@ -271,24 +277,25 @@ impl Guard {
         seen.before.is_some() || !seen.source.is_empty()
     }
 
-    /// Returns whether this stream copies the heartbeats of the server that has written `beat`.
-    fn copies(&self, beat: &Heartbeat) -> bool {
-        self.slice
-            .is_none_or(|slice| slice.holds("", &[self.prefix.unwrap_or_default(), beat.server.as_bytes()].concat()))
+    /// Returns whether this stream copies the heartbeats of the server that has written `heartbeat`.
+    fn copies(&self, heartbeat: &Heartbeat) -> bool {
+        self.slice.is_none_or(|slice| {
+            slice.holds("", &[self.prefix.unwrap_or_default(), heartbeat.server.as_bytes()].concat())
+        })
     }
 
     /// Reads and records the source's current heartbeats.
     async fn ask_source(&self) -> Result<()> {
         let Some(source) = &self.source else { return Ok(()) };
         let range = OnceLock::new();
-        let beats = tokio::select! {
-            beats = self.read(source.as_ref(), &range, false) => beats?,
+        let heartbeats = tokio::select! {
+            heartbeats = self.read(source.as_ref(), &range, false) => heartbeats?,
             () = self.clock.sleep(SOURCE_TIMEOUT) => {
-                return Err(Error::transient("read heartbeats: the source does not answer"));
+                return Err(Error::transient("cannot read heartbeats: the source does not answer"));
             }
         };
         let mut seen = self.seen();
-        beats.iter().for_each(|beat| seen.learn(&beat.server, beat.until));
+        heartbeats.iter().for_each(|heartbeat| seen.learn(&heartbeat.server, heartbeat.until));
         Ok(())
     }
 
@@ -303,53 +310,53 @@ impl Guard {
                 None => return Ok(Vec::new()),
             },
         };
-        let mut beats = Vec::new();
+        let mut heartbeats = Vec::new();
         // In a key-value layout, a position in a range is a key.
         let mut pages = Pages::starting_after(store, range, PAGE_BYTES, Position::at(prefix));
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
                 if !row.key.starts_with(prefix) {
-                    return Ok(beats);
+                    return Ok(heartbeats);
                 }
-                beats.extend(self.converter.heartbeat(row, from_sink)?);
+                heartbeats.extend(self.converter.parse_heartbeat(row, from_sink)?);
             }
         }
-        Ok(beats)
+        Ok(heartbeats)
     }
 
-    fn refusal(&self, beat: &Heartbeat, now: Micros) -> Error {
-        let (stream, server) = (&self.stream, name(beat));
-        let (seen, until) = (time(now.min(beat.until - VALID)), time(beat.until));
+    fn refusal(&self, heartbeat: &Heartbeat, now: Micros) -> Error {
+        let (stream, server) = (&self.stream, name(heartbeat));
+        let (seen, until) = (time(now.min(heartbeat.until - VALID)), time(heartbeat.until));
         Error::new(
             Fault::Live,
             format!(
-                "write to the destination of {stream}: auth server {server} runs on it, last seen alive at {seen}, so \
-                 driftless writes nothing there; if your cluster lives there now, remove this pipeline; if that server \
-                 was stopped for good, start again after {until}"
+                "cannot write to the destination of {stream}: auth server {server} runs on it, last seen alive at \
+                 {seen}, so driftless writes nothing there; if your cluster lives there now, remove this pipeline; if \
+                 that server was stopped for good, start again after {until}"
             ),
         )
     }
 
-    fn uncertain_error(&self, beat: &Heartbeat) -> Error {
-        let (stream, server, until) = (&self.stream, name(beat), time(beat.until));
+    fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {
+        let (stream, server, until) = (&self.stream, name(heartbeat), time(heartbeat.until));
         Error::transient(format!(
-            "write to the destination of {stream}: auth server {server} may be running there, and driftless cannot \
-             tell while the source does not answer; driftless writes nothing until the source answers or the server's \
-             heartbeat expires at {until}"
+            "cannot write to the destination of {stream}: auth server {server} may be running there, and driftless \
+             cannot tell while the source does not answer; driftless writes nothing until the source answers or the \
+             server's heartbeat expires at {until}"
         ))
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, KnownHeartbeats> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns the name of a server, for messages.
-fn name(beat: &Heartbeat) -> String {
+fn name(heartbeat: &Heartbeat) -> String {
     let short = |text: &str| text.chars().take(64).collect::<String>();
-    match beat.host.as_str() {
-        "" => short(&beat.server),
-        host => format!("{} ({})", short(host), short(&beat.server)),
+    match heartbeat.host.as_str() {
+        "" => short(&heartbeat.server),
+        host => format!("{} ({})", short(host), short(&heartbeat.server)),
     }
 }
 
@@ -375,7 +382,7 @@ impl Watch {
         Self { guard, clock, range: Arc::default(), due, check: None }
     }
 
-    /// Returns an error once a cluster runs on the destination. Cancel-safe.
+    /// Waits until a check finds a running cluster on the destination, and returns that check's error. Cancel-safe.
     pub(crate) async fn alarm(&mut self) -> Error {
         let Some(guard) = &self.guard else { return std::future::pending().await };
         loop {
@@ -405,7 +412,7 @@ impl Watch {
 mod tests {
     use super::*;
 
-    fn beats(all: &[(&str, Micros)]) -> Vec<Heartbeat> {
+    fn heartbeats(all: &[(&str, Micros)]) -> Vec<Heartbeat> {
         all.iter()
             .map(|(server, until)| Heartbeat { server: (*server).into(), host: String::new(), until: *until })
             .collect()
@@ -418,8 +425,8 @@ mod tests {
     #[test]
     fn heartbeats_unknown_to_the_source_mean_a_live_destination() {
         const NOW: Micros = 100;
-        type Beats = &'static [(&'static str, Micros)];
-        type Case = (&'static str, Beats, Option<Beats>, Beats, Option<&'static str>);
+        type Heartbeats = &'static [(&'static str, Micros)];
+        type Case = (&'static str, Heartbeats, Option<Heartbeats>, Heartbeats, Option<&'static str>);
         let cases: [Case; 11] = [
             ("nothing is there", &[], None, &[], None),
             ("a server that the source does not have", &[("a", 101)], None, &[("b", 500)], Some("a")),
@@ -440,9 +447,9 @@ mod tests {
             ("expired and unchanged since the last look", &[("a", 90)], Some(&[("a", 90)]), &[], None),
         ];
         for (what, there, before, source, expected) in cases {
-            let (there, before) = (beats(there), before.map(known));
+            let (there, before) = (heartbeats(there), before.map(known));
             let found = live(&there, before.as_ref(), &known(source), NOW);
-            assert_eq!(found.map(|beat| beat.server.as_str()), expected, "{what}");
+            assert_eq!(found.map(|heartbeat| heartbeat.server.as_str()), expected, "{what}");
         }
     }
 }

@@ -38,24 +38,20 @@ pub(crate) struct Handoff {
 
 impl Handoff {
     pub(crate) async fn open(&self, window: Window) -> Result<()> {
-        let (sender, answer) = oneshot::channel();
-        self.place(Request::Open(window, sender));
-        answer.await.map_err(|_| Error::stopped())
+        self.ask(|answer| Request::Open(window, answer)).await
     }
 
     /// Writes rows once the lanes have received the tail up to `until`. Returns the indices of rows to read again.
     pub(crate) async fn write(&self, until: Checkpoint, rows: Batch) -> Result<Vec<u32>> {
-        let (sender, answer) = oneshot::channel();
-        self.place(Request::Write { until, rows, answer: sender });
-        waiting("the changes that were made during the comparison", answer).await.map_err(|_| Error::stopped())
+        let answer = self.ask(|answer| Request::Write { until, rows, answer });
+        waiting("the changes that were made during the comparison", answer).await
     }
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Returns when both are
     /// durable.
     pub(crate) async fn mark(&self, forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>) -> Result<()> {
-        let (sender, answer) = oneshot::channel();
-        self.place(Request::Mark { forget, upto, answer: sender });
-        waiting("the destination to write the result of the comparison", answer).await.map_err(|_| Error::stopped())
+        let answer = self.ask(|answer| Request::Mark { forget, upto, answer });
+        waiting("the destination to write the result of the comparison", answer).await
     }
 
     /// Waits until the comparer has a request.
@@ -97,10 +93,14 @@ impl Handoff {
         Ok(())
     }
 
-    fn place(&self, request: Request) {
-        let before = self.lock().replace(request);
+    /// Hands the request to the loop that feeds the lanes, even before the future is polled. The future gives the
+    /// answer.
+    fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> impl Future<Output = Result<T>> {
+        let (sender, answer) = oneshot::channel();
+        let before = self.lock().replace(request(sender));
         assert!(before.is_none(), "the comparer must wait for the answer to its last request");
         self.placed.notify_one();
+        async move { answer.await.map_err(|_| Error::stopped()) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Request>> {

@@ -22,8 +22,8 @@ use foldhash::fast::FixedState;
 
 use crate::model::{Batch, Op};
 
-/// LIMIT: changed keys that one window remembers: 8 bytes each, so at most 16 MiB for all sets. With more, the window
-/// overflows, and its rows are read again. That takes half a million changed keys between two heads.
+/// LIMIT: changed keys that one window remembers: 8 bytes each, so at most 16 MiB for all sets. If the tail changes
+/// more keys while the window is open, the window overflows, and its rows are read again.
 const TOUCHED_MAX: usize = 1 << 19;
 
 /// LIMIT: bytes of patches that one window keeps. With more, the window overflows. That is rare, because patches omit
@@ -45,11 +45,12 @@ pub enum RowState {
 
 /// Records which keys the tail changes while a page is read. Keys are recorded by hash: a collision costs a second
 /// read, never a wrong write.
+#[derive(Default)]
 pub struct Window {
-    whole: HashSet<u64, FixedState>,
-    partly: HashSet<u64, FixedState>,
-    /// Keys to which a patch has moved a row. Their rows are read again: the sink fills such a patch from its row under
-    /// the old key, which may be wrong.
+    replaced: HashSet<u64, FixedState>,
+    patched: HashSet<u64, FixedState>,
+    /// The keys to which a patch has moved a row. These rows are read again: the sink completes such a patch from its
+    /// own row under the old key, and that row may be outdated.
     moved: HashSet<u64, FixedState>,
     /// Keys whose patches are kept.
     watched: HashSet<u64, FixedState>,
@@ -61,20 +62,6 @@ pub struct Window {
 
 const HASHER: FixedState = FixedState::with_seed(0x7769_6e64_6f77);
 
-impl Default for Window {
-    fn default() -> Self {
-        Self {
-            whole: HashSet::default(),
-            partly: HashSet::default(),
-            moved: HashSet::default(),
-            watched: HashSet::default(),
-            patches: Batch::unpooled(),
-            cleared: Vec::new(),
-            overflowed: false,
-        }
-    }
-}
-
 impl Window {
     /// Creates a window that keeps the patches of `keys`.
     pub fn watching<'k>(table: &str, keys: impl Iterator<Item = &'k [u8]>) -> Self {
@@ -85,7 +72,7 @@ impl Window {
 
     /// Records the changes of a batch that the tail dispatches while the window is open.
     pub fn note(&mut self, batch: &Batch) {
-        let touched = self.whole.len() + self.partly.len() + self.moved.len();
+        let touched = self.replaced.len() + self.patched.len() + self.moved.len();
         if touched + batch.len() > TOUCHED_MAX || self.patches.bytes() > PATCHES_MAX {
             self.overflowed = true;
             return;
@@ -93,10 +80,10 @@ impl Window {
         for row in batch.rows() {
             let hash = HASHER.hash_one((row.table.name.as_str(), row.key));
             match row.op {
-                Op::Put | Op::Delete => drop(self.whole.insert(hash)),
+                Op::Put | Op::Delete => drop(self.replaced.insert(hash)),
                 Op::Patch if row.from.is_some_and(|from| from != row.key) => drop(self.moved.insert(hash)),
                 Op::Patch => {
-                    self.partly.insert(hash);
+                    self.patched.insert(hash);
                     if self.watched.contains(&hash) {
                         let table = self.patches.table(row.table);
                         self.patches.push(Op::Patch, false, table, row.key, row.body, row.at);
@@ -115,10 +102,10 @@ impl Window {
         let hash = HASHER.hash_one((table, key));
         if self.overflowed || self.moved.contains(&hash) {
             RowState::Again
-        } else if self.whole.contains(&hash) || self.cleared.iter().any(|cleared| cleared == table) {
+        } else if self.replaced.contains(&hash) || self.cleared.iter().any(|cleared| cleared == table) {
             // The tail has brought the whole row, so earlier and later patches do not matter.
             RowState::Superseded
-        } else if self.partly.contains(&hash) {
+        } else if self.patched.contains(&hash) {
             if self.watched.contains(&hash) { RowState::Patched } else { RowState::Again }
         } else {
             RowState::Clean

@@ -22,16 +22,15 @@ const HASHER: FixedState = FixedState::with_seed(0x6472_6966_746c_6573);
 pub(crate) struct Coalescer {
     changes: Changes,
     index: HashTable<Slot>,
-    /// The tables so far, each name once. A table's index is part of the hash of its keys.
+    /// The tables of the collected changes, each name once. A key is hashed together with its table's index here.
     tables: Vec<Arc<Table>>,
-    /// For each change, whether a later clear has made it void.
+    /// For each change before the last clear, whether a clear has made it void. Empty in a commit without clears.
     dead: Vec<bool>,
-    any_dead: bool,
-    /// Index of the last change, if it is a delete and the commit's first change of its key. The next change may be a
-    /// patch that moves the deleted row to another key: the sink still has the row until the commit.
+    /// Index of the last added change, if it is a delete and the first change of its key in this commit. The next
+    /// change may be a patch that moves the deleted row to another key. That works, because the sink still has the row.
     removed: Option<usize>,
     bytes: usize,
-    /// Bytes to count for a patch whose row may have to be read, in addition to the patch's own bytes.
+    /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.
     pub(crate) patch_bytes: usize,
     scratch: Vec<u8>,
 }
@@ -44,7 +43,7 @@ struct Slot {
 }
 
 impl Coalescer {
-    /// Returns the number of changes so far, void ones included.
+    /// Returns the number of collected changes, including those that a later clear of their table has cancelled.
     pub(crate) fn len(&self) -> usize {
         self.changes.len()
     }
@@ -101,12 +100,10 @@ impl Coalescer {
     /// Returns the commit's changes in order, and starts the next commit.
     pub(crate) fn finish(&mut self) -> Changes {
         let mut changes = std::mem::take(&mut self.changes);
-        if self.any_dead {
+        if !self.dead.is_empty() {
             let dead = std::mem::take(&mut self.dead);
             changes.retain(|index| !dead.get(index).copied().unwrap_or(false));
         }
-        self.dead.clear();
-        self.any_dead = false;
         self.removed = None;
         self.index.clear();
         self.tables.clear();
@@ -171,7 +168,6 @@ impl Coalescer {
 
     fn clear(&mut self, table: u16) {
         self.dead.resize(self.changes.len(), false);
-        self.any_dead = true;
         let (changes, dead, tables) = (&self.changes, &mut self.dead, &self.tables);
         let name = &tables[usize::from(table)].name;
         for (index, dead) in dead.iter_mut().enumerate() {
@@ -192,11 +188,9 @@ impl Coalescer {
     }
 
     fn find(&self, hash: u64, table: u16, key: &[u8]) -> Option<usize> {
-        self.index
-            .find(hash, |slot| {
-                slot.hash == hash && slot.table == table && self.changes.row(slot.pick as usize).key == key
-            })
-            .map(|slot| slot.pick as usize)
+        let is_same =
+            |slot: &Slot| slot.hash == hash && slot.table == table && self.changes.row(slot.pick as usize).key == key;
+        self.index.find(hash, is_same).map(|slot| slot.pick as usize)
     }
 
     fn table(&mut self, table: &Arc<Table>) -> u16 {

@@ -10,7 +10,6 @@
 //! - The lane's own thread sends it, so a lane that hangs sends none.
 //! - The lane goes on whether or not the heartbeat succeeds.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,25 +32,24 @@ pub struct Heartbeat {
     epoch: u64,
     clock: Arc<dyn Clock>,
     /// When the record last changed, or a heartbeat last tried to change it.
-    moved: Duration,
-    under_way: Option<Fut<'static, ()>>,
+    last_change: Duration,
+    pending: Option<Fut<'static, ()>>,
 }
 
 impl Heartbeat {
     /// Creates the heartbeats of a lane that was just claimed under `epoch`.
     pub fn new(sink: Arc<dyn Sink>, stream: StreamId, lane: u16, epoch: u64, clock: Arc<dyn Clock>) -> Self {
-        let moved = clock.now();
-        Self { sink, stream, lane, epoch, clock, moved, under_way: None }
+        Self { sink, stream, lane, epoch, last_change: clock.now(), clock, pending: None }
     }
 
     /// Notes that a commit was applied.
     pub fn landed(&mut self) {
-        self.moved = self.clock.now();
+        self.last_change = self.clock.now();
     }
 
     /// Returns the time at which the next heartbeat is due, unless a commit is applied before.
     pub fn due(&self) -> Duration {
-        self.moved + INTERVAL
+        self.last_change + INTERVAL
     }
 
     /// Waits for `work`, and sends heartbeats until it is done.
@@ -67,30 +65,30 @@ impl Heartbeat {
     }
 
     /// Sends a heartbeat if one is due. Waits no longer than the interval.
-    pub async fn catch_up(&mut self) {
-        if self.under_way.is_some() || self.due() <= self.clock.now() {
+    pub async fn send_if_due(&mut self) {
+        if self.pending.is_some() || self.due() <= self.clock.now() {
             self.next().await;
         }
     }
 
     /// Waits until a heartbeat is due and answered. Cancel-safe: the next call continues the pending heartbeat.
     async fn next(&mut self) {
-        if self.under_way.is_none() {
+        if self.pending.is_none() {
             self.clock.sleep(self.due().saturating_sub(self.clock.now())).await;
-            self.moved = self.clock.now();
+            self.last_change = self.clock.now();
             let (sink, stream, lane, epoch) = (Arc::clone(&self.sink), self.stream.clone(), self.lane, self.epoch);
-            self.under_way = Some(Box::pin(async move { sink.beat(&stream, lane, epoch).await }));
+            self.pending = Some(Box::pin(async move { sink.heartbeat(&stream, lane, epoch).await }));
         }
-        let patience = self.clock.sleep(self.due().saturating_sub(self.clock.now()));
-        let Some(under_way) = &mut self.under_way else { return };
+        let timeout = self.clock.sleep(self.due().saturating_sub(self.clock.now()));
+        let Some(pending) = &mut self.pending else { return };
         tokio::select! {
             biased;
-            answer = under_way => if let Err(error) = answer {
+            answer = pending => if let Err(error) = answer {
                 tracing::debug!(lane = self.lane, %error, "could not send a heartbeat");
             },
-            () = patience => tracing::debug!(lane = self.lane, "the destination did not answer a heartbeat"),
+            () = timeout => tracing::debug!(lane = self.lane, "the destination did not answer a heartbeat"),
         }
-        self.under_way = None;
+        self.pending = None;
     }
 }
 

@@ -40,15 +40,13 @@ impl Feeder {
     /// Stopped, if the lane has ended; the lane reports its own error. Bug, if the queue is full: it has room for every
     /// batch of the pool, plus some marks.
     pub fn give(&self, work: Work) -> Result<()> {
-        match self.sender.try_send(work) {
-            Ok(()) => {
-                self.wakeup.notify_one();
-                Ok(())
+        self.sender.try_send(work).map_err(|error| match error {
+            TrySendError::Disconnected(_) => Error::stopped(),
+            TrySendError::Full(_) => {
+                Error::bug("cannot pass work to a lane: its queue is full, although it has room for all batches")
             }
-            Err(TrySendError::Disconnected(_)) => Err(Error::stopped()),
-            Err(TrySendError::Full(_)) => {
-                Err(Error::bug("pass work to a lane: its queue is full, although it has room for all batches"))
-            }
-        }
+        })?;
+        self.wakeup.notify_one();
+        Ok(())
     }
 }

@@ -35,27 +35,28 @@ use crate::sink::Limits;
 
 /// LIMIT: how long a lane that has no changes waits before it commits a new position. Otherwise each change in one lane
 /// would make all other lanes commit, too. The cost: the source keeps its history up to a second longer.
-const HOLD: Duration = Duration::from_secs(1);
+const POSITION_DELAY: Duration = Duration::from_secs(1);
 
 /// LIMIT: longest time between two commits of an idle lane. A claim counts as abandoned if its record has not changed
 /// for ten seconds.
-const REFRESH: Duration = Duration::from_secs(2);
+const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// LIMIT: how long a commit waits for more changes if the stream is behind and most new changes overwrite earlier ones.
-/// So each hot row is written at most twice a second. The wait matters little: the stream is already a second late.
-const GATHER: Duration = Duration::from_millis(500);
+/// LIMIT: how long a commit waits for more changes to hot rows. It waits only if the stream lags, and most new changes
+/// overwrite earlier ones. Then each hot row is written at most twice a second. The wait matters little, because the
+/// stream is already a second late.
+const HOT_ROW_DELAY: Duration = Duration::from_millis(500);
 
-/// The stream counts as behind if the newest collected change is older than this, in microseconds. The age compares the
-/// clocks of two machines. A wrong clock does no harm: it only delays changes to hot rows by [`GATHER`].
-const BEHIND: Micros = 1_000_000;
+/// The stream counts as lagging if the newest collected change is older than this, in microseconds. The age compares
+/// the clocks of two machines. A wrong clock does no harm: it only delays changes to hot rows by [`HOT_ROW_DELAY`].
+const LAGGING_AGE: Micros = 1_000_000;
 
-/// LIMIT: how long a lane waits for the next change before it commits. This is enough, because the tail passes on
-/// changes at once.
-const PAUSE: Duration = Duration::from_millis(20);
+/// LIMIT: how long a lane waits for the next change before it commits. A short wait is enough, because the tail passes
+/// on changes without delay.
+const NEXT_CHANGE_WAIT: Duration = Duration::from_millis(20);
 
 /// LIMIT: size in bytes to assume for a patch that may have to be completed from the source. The whole row may be a
 /// hundred times as large as the patch.
-const PATCH: usize = 64 << 10;
+const PATCH_BYTES: usize = 64 << 10;
 
 /// What the lane's [`runner`] has to do next.
 #[derive(Debug)]
@@ -82,19 +83,20 @@ pub struct Lane {
     /// Positions for the next commit.
     pub(super) upto: Checkpoint,
     /// Since when the lane has held back the positions in `upto`, because it has no changes to commit.
-    held: Option<Duration>,
+    held_since: Option<Duration>,
     pub(super) flush: bool,
     /// Whether the sink has staged a part of an open source transaction. No commit can happen before the rest arrives.
     pub(super) staged: bool,
     /// Whether the collected changes end within a source transaction.
-    pub(super) within: bool,
+    pub(super) mid_transaction: bool,
     /// Why the next commit can take no more changes. `None` while it may still grow.
     cut: Option<Cut>,
-    /// When the first and the last share of the next commit were taken.
-    begun: Option<Duration>,
-    fed: Duration,
-    /// Number of changes taken for the next commit, and the newest commit time among them.
+    /// When the lane took the first share of the next commit.
+    first_share_at: Option<Duration>,
+    last_share_at: Duration,
+    /// Number of changes taken for the next commit.
     pub(super) taken: usize,
+    /// The latest time at which the source committed one of the taken changes.
     pub(super) newest: Micros,
     /// For each partition with an open source transaction: the position at which its last share ended. The next share
     /// continues from there.
@@ -103,7 +105,8 @@ pub struct Lane {
     in_flight: VecDeque<InFlight>,
     last_commit: Duration,
     scratch: Vec<u8>,
-    /// Items that the sink cannot hold, by names that are safe to show. The runner reports and removes them.
+    /// For each item that the sink cannot hold: the reason, and a name that is safe to show. The runner reports these
+    /// entries and empties the list.
     left_out: Vec<(LeftOut, String)>,
 }
 
@@ -124,13 +127,13 @@ impl Lane {
             cursor: 0,
             coalescer: Coalescer::default(),
             upto: Checkpoint::default(),
-            held: None,
+            held_since: None,
             flush: false,
             staged: false,
-            within: false,
+            mid_transaction: false,
             cut: None,
-            begun: None,
-            fed: now,
+            first_share_at: None,
+            last_share_at: now,
             taken: 0,
             newest: 0,
             open: BTreeMap::new(),
@@ -147,9 +150,10 @@ impl Lane {
         self.queue.push_back(work);
     }
 
-    /// Sets whether patches may grow into whole rows before they are sent. If so, a commit takes fewer patches.
+    /// Sets whether the runner may replace patches by whole rows from the source. If so, each patch counts as larger,
+    /// and a commit takes fewer patches.
     pub fn expect_rows(&mut self, whole: bool) {
-        self.coalescer.patch_bytes = if whole { PATCH } else { 0 };
+        self.coalescer.patch_bytes = if whole { PATCH_BYTES } else { 0 };
     }
 
     /// Moves queued work into the next commit. Call it while the sink is busy, too.
@@ -160,10 +164,10 @@ impl Lane {
         let before = self.taken_seq;
         self.cut = self.take()?;
         if self.taken_seq != before {
-            self.fed = now;
+            self.last_share_at = now;
         }
-        if self.begun.is_none() && self.coalescer.len() > 0 {
-            self.begun = Some(now);
+        if self.first_share_at.is_none() && self.coalescer.len() > 0 {
+            self.first_share_at = Some(now);
         }
         Ok(())
     }
@@ -188,7 +192,7 @@ impl Lane {
             Some(Cut::Commit) => self.commit(now, wall),
             None if self.coalescer.len() > 0 => match self.wait_deadline(wall).filter(|until| now < *until) {
                 Some(until) => Ok(Action::Wait(until)),
-                None if self.within && self.limits.stage => self.stage(wall),
+                None if self.mid_transaction && self.limits.stage => self.stage(wall),
                 None => self.commit(now, wall),
             },
             None => self.idle(now, wall),
@@ -198,14 +202,15 @@ impl Lane {
     /// Returns the time until which the lane may wait for more changes before it commits, or `None` if it must not
     /// wait.
     fn wait_deadline(&self, wall: Micros) -> Option<Duration> {
-        if self.within {
+        if self.mid_transaction {
             // The rest of the transaction will arrive soon and may complete the commit.
-            return Some(self.fed + PAUSE);
+            return Some(self.last_share_at + NEXT_CHANGE_WAIT);
         }
-        let pays = self.taken >= 2 * self.coalescer.len();
-        let behind = self.newest > 0 && self.newest.saturating_add(BEHIND) < wall;
-        let waits = pays && behind && !self.flush && !self.staged;
-        waits.then(|| (self.begun.unwrap_or(self.fed) + GATHER).min(self.fed + PAUSE))
+        let has_hot_rows = self.taken >= 2 * self.coalescer.len();
+        let is_lagging = self.newest > 0 && self.newest.saturating_add(LAGGING_AGE) < wall;
+        let waits = has_hot_rows && is_lagging && !self.flush && !self.staged;
+        let latest = self.first_share_at.unwrap_or(self.last_share_at) + HOT_ROW_DELAY;
+        waits.then(|| latest.min(self.last_share_at + NEXT_CHANGE_WAIT))
     }
 
     fn stage(&mut self, wall: Micros) -> Result<Action> {
@@ -223,7 +228,7 @@ impl Lane {
     /// is sent. After that the commit never changes.
     pub fn resolved(&mut self, commit: Arc<Commit>) {
         let newest = self.in_flight.back_mut().expect("only a commit in flight can be completed");
-        assert!(newest.commit.number == commit.number, "a commit keeps its number");
+        assert!(newest.commit.number == commit.number, "a completed commit must keep its number");
         newest.commit = commit;
     }
 
@@ -240,8 +245,8 @@ impl Lane {
         idle.then_some(self.taken_seq)
     }
 
-    /// If the queue begins with a mark and nothing is collected, sends the mark as a commit of its own. In a joint
-    /// commit, the collected positions would bring back the partitions that the mark's `forget` removes.
+    /// Sends the mark at the front of the queue as a commit of its own, once the lane has nothing else collected. If
+    /// they shared a commit, collected positions could add back the partitions that the mark removes (`forget`).
     fn take_mark(&mut self, now: Duration) -> Option<Action> {
         if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Mark { .. })) {
             return None;
@@ -253,33 +258,30 @@ impl Lane {
         let further = |partition: &PartitionId, position: &Position| {
             !self.reached.names(partition) || *position > *self.reached.get(partition)
         };
-        let upto: Vec<_> = upto.into_iter().filter(|(partition, position)| further(partition, position)).collect();
-        Some(self.send(Changes::default(), forget, upto.into_iter().collect(), now))
+        let upto = upto.into_iter().filter(|(partition, position)| further(partition, position)).collect();
+        Some(self.send(Changes::default(), forget, upto, now))
     }
 
     fn idle(&mut self, now: Duration, wall: Micros) -> Result<Action> {
         let flush = std::mem::take(&mut self.flush);
         if self.staged {
             // The rest of an open transaction is still to come.
-            return Ok(Action::Wait(now + HOLD));
+            return Ok(Action::Wait(now + POSITION_DELAY));
         }
         if self.upto.is_empty() {
-            self.held = None;
-            let due = self.last_commit + REFRESH;
-            return if due <= now && self.in_flight.is_empty() {
-                self.commit(now, wall)
-            } else {
-                Ok(Action::Wait(due))
-            };
+            self.held_since = None;
+            let due = self.last_commit + IDLE_COMMIT_INTERVAL;
+            let is_due = due <= now && self.in_flight.is_empty();
+            return if is_due { self.commit(now, wall) } else { Ok(Action::Wait(due)) };
         }
         // If the periodic commit is due earlier, it includes the held positions.
-        let due = (*self.held.get_or_insert(now) + HOLD).min(self.last_commit + REFRESH);
+        let due = (*self.held_since.get_or_insert(now) + POSITION_DELAY).min(self.last_commit + IDLE_COMMIT_INTERVAL);
         if flush || due <= now { self.commit(now, wall) } else { Ok(Action::Wait(due)) }
     }
 
     fn commit(&mut self, now: Duration, wall: Micros) -> Result<Action> {
         assert!(
-            !(self.within && self.limits.stage),
+            !(self.mid_transaction && self.limits.stage),
             "a commit never ends within a source transaction if the destination can stage it"
         );
         let changes = self.changes(wall)?;
@@ -291,7 +293,7 @@ impl Lane {
         self.number += 1;
         self.staged = false;
         self.flush = false;
-        self.held = None;
+        self.held_since = None;
         self.last_commit = now;
         self.reached.merge(&upto);
         let commit = Arc::new(Commit { number: self.number, changes, forget, upto });
@@ -302,7 +304,7 @@ impl Lane {
     /// Returns the collected changes, in the sink's encoding.
     fn changes(&mut self, wall: Micros) -> Result<Changes> {
         let mut changes = self.coalescer.finish();
-        (self.cut, self.begun, self.within) = (None, None, false);
+        (self.cut, self.first_share_at, self.mid_transaction) = (None, None, false);
         (self.taken, self.newest) = (0, 0);
         for index in 0..changes.len() {
             let row = changes.row(index);

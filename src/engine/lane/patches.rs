@@ -2,9 +2,10 @@
 //! lacks some parts of a row that did not change. Until the sink is consistent, the row may be missing in the sink, or
 //! be newer than the tail.
 //!
-//! A patch that changed its row's key needs the row under the old key. But there the scan may have copied a later row,
-//! or none, and the tail would never correct the values that the patch omits. So the lane reads the row from the
-//! source. If the source has no such row, the lane removes the key. The tail delivers all later changes of the row.
+//! A patch that changed its row's key needs the row under the old key. But under that key the scan may have copied a
+//! newer row, or none. The tail would never correct values that were taken from the wrong row. So the lane reads the
+//! row from the source. If the source has no such row, the lane removes the key. The tail delivers all later changes of
+//! the row.
 //!
 //! A patch that keeps its key is filled from the sink's row. That is safe: if the key gets another row, the tail brings
 //! that row whole. If the sink has no row, the patch is completed from the source, too. The sink may lack the row for
@@ -92,24 +93,24 @@ impl Patches {
     /// Replaces some patches by the source's rows: patches that changed a row's key, and patches whose row is neither
     /// in the sink nor staged. All earlier changes must be committed or staged. If the sink has become consistent by
     /// now, returns the changes as they are.
-    // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH`.
+    // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
     pub async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
         let mut resolved = changes.clone();
-        let mut wanted = Vec::new();
+        let mut to_read = Vec::new();
         for (table, patches) in by_table(changes) {
             let (mut read, still): (Vec<_>, Vec<_>) =
                 patches.into_iter().partition(|&index| has_moved(changes.row(index)));
             read.extend(self.missing(changes, table, still, staged).await?);
             if !read.is_empty() {
-                wanted.push((table, read));
+                to_read.push((table, read));
             }
         }
-        let reading = if wanted.is_empty() { None } else { ahead.read() };
+        let reading = if to_read.is_empty() { None } else { ahead.read() };
         let Some(_reading) = reading else { return Ok(resolved) };
         // Wait until the store shows the row: the store may be behind the log.
         self.source.head().await?;
         self.source_store.visible().await?;
-        for (table, read) in wanted {
+        for (table, read) in to_read {
             let keys = read.iter().map(|&index| changes.row(index).key).collect();
             let mut images = Lookup::new(self.source_store.as_ref(), table, keys);
             while let Some((asked, images)) = images.next().await? {

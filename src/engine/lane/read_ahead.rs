@@ -41,7 +41,8 @@ impl ReadAhead {
         })
     }
 
-    /// Forgets the rows that lanes have read so far. Call it before you request a head, because that head covers them.
+    /// Resets the flag that says that lanes have read source rows. Call it just before you request the source's head,
+    /// because that head covers every row that was read so far.
     pub fn clear(&self) {
         self.state().any = false;
     }

@@ -7,7 +7,7 @@ use foldhash::fast::FixedState;
 
 use crate::model::{Batch, Op, PartitionId, Position};
 
-/// The part of a batch for one lane. An empty part still says "nothing happened up to here".
+/// The part of a batch for one lane. A share without changes still advances the lane's position.
 #[derive(Clone, Debug)]
 pub struct Share {
     /// Sequence number of the dispatch, the same in every lane.
@@ -70,5 +70,18 @@ impl Router {
             picks[self.lane(&row.table.name, row.key)].push(index);
         }
         picks.into_iter().map(|picks| Share { seq, batch: Arc::clone(batch), picks: Some(picks.into()) }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `foldhash` does not promise the same hashes in its next version. If a key moved to a lane that is further ahead,
+    /// that lane would drop the key's changes as already applied.
+    #[test]
+    fn keys_stay_in_their_lanes_after_an_upgrade() {
+        let lanes = [0, 3, 7, 12, 40, 300].map(|length| Router::new(u16::MAX).lane("kv", &vec![b'k'; length]));
+        assert_eq!(lanes, [0; 6]);
     }
 }

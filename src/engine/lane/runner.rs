@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::{RecvTimeoutError, TryRecvError};
+use crossbeam_channel::TryRecvError;
 use tokio::sync::{Notify, watch};
 
 use crate::engine::clock::Clock;
@@ -76,7 +76,7 @@ pub(crate) async fn stopping(stop: &watch::Receiver<bool>) {
     }
 }
 
-/// The result of one turn of a lane.
+/// The result of one call of [`Runner::turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
     /// The lane has done something; the next turn may find more.
@@ -97,7 +97,7 @@ pub struct Runner {
     pub(crate) staged: Staged,
     pub(crate) done: Progress,
     pub(crate) signals: Signals,
-    pub(crate) beat: Heartbeat,
+    pub(crate) heartbeat: Heartbeat,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) published: u64,
     /// The last source transaction that was committed in pieces, identified by the position before it.
@@ -114,10 +114,10 @@ impl Runner {
     pub async fn turn(&mut self) -> Result<Turn> {
         self.lane.expect_rows(!self.signals.read_ahead.is_consistent());
         if !self.answers.is_empty() {
-            // While the sink is busy, send only commits that are complete. Others can still grow.
+            // While the sink is busy, send a commit only if it is full. Otherwise let it collect more changes.
             self.lane.collect(self.clock.now())?;
             if !self.lane.is_ready() || self.answers.len() >= self.lane.limits.in_flight {
-                self.settle(0).await?;
+                self.wait_for_answer(0).await?;
                 return Ok(Turn::Worked);
             }
         }
@@ -128,47 +128,43 @@ impl Runner {
                 let commit = self.resolve(commit).await?;
                 self.report.sent(&commit);
                 self.answers.push_back(self.writer.commit(commit));
-                Ok(Turn::Worked)
             }
             Action::Stage(changes) => {
                 while !self.answers.is_empty() {
-                    self.settle(0).await?;
+                    self.wait_for_answer(0).await?;
                 }
                 let changes = self.resolve_staged(changes).await?;
                 let stage = self.writer.stage(&changes);
                 let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
                 let staged = waiting("the destination to take a part of a large transaction", staged);
-                self.beat.during(staged).await??;
-                Ok(Turn::Worked)
+                self.heartbeat.during(staged).await??;
             }
-            Action::Wait(_) if !self.answers.is_empty() => {
-                self.settle(0).await?;
-                Ok(Turn::Worked)
-            }
+            Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0).await?,
             Action::Wait(until) if self.lane.staged => {
-                self.beat.catch_up().await;
-                Ok(Turn::Idle(until.min(self.beat.due())))
+                self.heartbeat.send_if_due().await;
+                return Ok(Turn::Idle(until.min(self.heartbeat.due())));
             }
             Action::Wait(until) => {
                 if let Some(seq) = self.lane.idle_seq() {
                     self.publish(seq);
                 }
-                Ok(Turn::Idle(until))
+                return Ok(Turn::Idle(until));
             }
         }
+        Ok(Turn::Worked)
     }
 
-    /// Completes patches that may have no row in the sink, as long as the sink is not consistent; see [`Patches`].
+    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`Patches`].
     async fn resolve(&mut self, commit: Arc<Commit>) -> Result<Arc<Commit>> {
         if self.signals.read_ahead.is_consistent() || !Patches::any(&commit.changes) {
             self.staged.clear();
             return Ok(commit);
         }
         while !self.answers.is_empty() {
-            self.settle(1).await?;
+            self.wait_for_answer(1).await?;
         }
         let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
-        let changes = self.beat.during(changes).await?;
+        let changes = self.heartbeat.during(changes).await?;
         self.staged.clear();
         let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
         let resolved = Arc::new(Commit { number, changes, forget, upto });
@@ -176,30 +172,29 @@ impl Runner {
         Ok(resolved)
     }
 
-    /// Completes patches like [`Self::resolve`], for a piece of a large source transaction. All earlier changes are
-    /// committed or staged.
-    async fn resolve_staged(&mut self, changes: Arc<Changes>) -> Result<Arc<Changes>> {
+    /// While the sink is not consistent, completes the patches in a piece of a large source transaction; see
+    /// [`Patches`]. All earlier changes are already committed or staged.
+    async fn resolve_staged(&mut self, mut changes: Arc<Changes>) -> Result<Arc<Changes>> {
         if self.signals.read_ahead.is_consistent() {
             return Ok(changes);
         }
-        let resolved = if Patches::any(&changes) {
+        if Patches::any(&changes) {
             let resolved = self.patches.resolve(&changes, &self.staged, &self.signals.read_ahead);
-            Arc::new(self.beat.during(resolved).await?)
-        } else {
-            changes
-        };
-        self.staged.note(&resolved);
-        Ok(resolved)
+            let resolved = self.heartbeat.during(resolved).await?;
+            changes = Arc::new(resolved);
+        }
+        self.staged.note(&changes);
+        Ok(changes)
     }
 
     /// Waits for the answer to the oldest commit in flight. After a transient failure, sends all commits in flight
     /// again, unchanged, except the newest `unsent` ones: these were built but never sent.
-    async fn settle(&mut self, unsent: usize) -> Result<()> {
+    async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
         let (mut attempt, mut refused) = (0, None);
         while let Some(answer) = self.answers.pop_front() {
             let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
-            let answer = self.beat.during(answer);
+            let answer = self.heartbeat.during(answer);
             let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused).await else {
                 return Err(self.give_up());
             };
@@ -216,7 +211,7 @@ impl Runner {
             if self.signals.is_over() {
                 return Err(error);
             }
-            let pause = self.beat.during(self.clock.sleep(pause));
+            let pause = self.heartbeat.during(self.clock.sleep(pause));
             if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused).await.is_none() {
                 return Err(self.give_up());
             }
@@ -239,7 +234,7 @@ impl Runner {
 
     fn landed(&mut self) {
         let now = self.clock.now();
-        self.beat.landed();
+        self.heartbeat.landed();
         if let Some(commit) = self.lane.in_flight().next() {
             self.report.landed(commit);
             for (partition, at) in commit.upto.iter().filter(|(name, at)| at.ordinal() > 0 && !name.is_engine()) {
@@ -294,14 +289,13 @@ fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
 }
 
 /// Collects arriving work for the next commit until the sink answers.
-async fn collect_while<T>(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, answer: Fut<'_, T>) -> Result<Result<T>> {
-    let mut answer = answer;
+async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut call: Fut<'_, ()>) -> Result<Result<()>> {
     loop {
         receive(lane, inbox);
         lane.collect(clock.now())?;
         tokio::select! {
             biased;
-            answer = &mut answer => return Ok(answer),
+            answer = &mut call => return Ok(answer),
             () = inbox.wakeup.notified() => {}
         }
     }
@@ -340,9 +334,8 @@ pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Re
         }
         let Turn::Idle(until) = runtime.block_on(of_stream(Arc::clone(&stream), runner.turn()))? else { continue };
         let pause = until.saturating_sub(runner.clock.now()).max(Duration::from_millis(1));
-        match runner.inbox.receiver.recv_timeout(pause) {
-            Ok(work) => runner.lane.push(work),
-            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
+        if let Ok(work) = runner.inbox.receiver.recv_timeout(pause) {
+            runner.lane.push(work);
         }
     }
 }

@@ -44,7 +44,7 @@ impl Lane {
                     }
                     self.pass(&share);
                     let full = self.is_full();
-                    if self.within {
+                    if self.mid_transaction {
                         if full {
                             return Ok(Some(if self.limits.stage { Cut::Stage } else { Cut::Commit }));
                         }
@@ -75,7 +75,7 @@ impl Lane {
             if self.open_has_reached(&batch.partition, &mark.upto) {
                 continue;
             }
-            self.within = false;
+            self.mid_transaction = false;
             self.note(&batch.partition, &mark.upto);
             // A large transaction that was staged is a commit of its own.
             if (self.staged || self.is_full()) && self.cursor < share.len() {
@@ -100,13 +100,13 @@ impl Lane {
         self.take_changes(share, end, Some(upto))
     }
 
-    /// Takes the changes of a share after the last mark, which belong to an open source transaction. They start a new
-    /// commit, so that as much of the transaction as possible fits into it.
+    /// Takes the share's changes that follow the batch's last mark. They belong to a source transaction that is still
+    /// open. That transaction starts a new commit, so that as much of it as possible fits into one.
     fn take_open(&mut self, share: &Share) -> Result<Option<Cut>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
         let mixes = self.coalescer.len() > 0 || (self.limits.stage && !self.upto.is_empty());
-        if !self.within && mixes {
+        if !self.mid_transaction && mixes {
             return Ok(Some(Cut::Commit));
         }
         let cut = self.take_changes(share, share.len(), None)?;
@@ -115,11 +115,11 @@ impl Lane {
             self.note(&share.batch.partition, &share.batch.position(share.batch.len() - 1));
         }
         // Nothing is collected if the lane already had all changes of the share, or if the filter leaves them out.
-        self.within = self.coalescer.len() > 0 && (self.limits.stage || cut.is_none());
+        self.mid_transaction = self.coalescer.len() > 0 && (self.limits.stage || cut.is_none());
         Ok(cut)
     }
 
-    /// Removes the first share of the queue, whose changes are all taken.
+    /// Removes the first share from the queue, after all its changes were taken.
     fn pass(&mut self, share: &Share) {
         let batch = &share.batch;
         self.queue.pop_front();
@@ -171,12 +171,12 @@ impl Lane {
     fn split_before(&mut self, share: &Share) -> Result<Option<Cut>> {
         if self.coalescer.len() == 0 {
             return Err(Error::corrupt(format!(
-                "collect changes of {}: a partial update follows the removal of its own row",
+                "cannot collect changes of {}: a partial update follows the removal of its own row",
                 share.batch.partition
             )));
         }
         if self.limits.stage {
-            self.within = true;
+            self.mid_transaction = true;
             return Ok(Some(Cut::Stage));
         }
         self.note_piece(share);
@@ -196,7 +196,8 @@ impl Lane {
             || (self.coalescer.len() < self.limits.changes && self.coalescer.bytes() + bytes <= self.limits.bytes)
     }
 
-    /// Returns whether the commit is full. If many changes were replaced by later ones, first drops them to make room.
+    /// Returns whether the commit is full. If later changes have replaced many earlier ones, first frees the bytes of
+    /// the replaced changes.
     fn is_full(&mut self) -> bool {
         if self.coalescer.bytes() < self.limits.bytes || self.coalescer.len() >= self.limits.changes {
             return self.coalescer.len() >= self.limits.changes;
@@ -228,7 +229,7 @@ impl Lane {
             return Ok(());
         }
         Err(Error::bug(format!(
-            "take changes of {} from {}: the lane is at {reached}, so the changes in between are missing",
+            "cannot take changes of {} from {}: the lane is at {reached}, so the changes in between are missing",
             batch.partition,
             batch.base()
         )))
@@ -237,8 +238,8 @@ impl Lane {
 
 /// Returns whether a lane at position `reached` already has the change at index `at` of `batch`.
 ///
-/// `upto` is the end of the change's transaction. `reached` may be the position of an empty batch before that end. Then
-/// the lane has no change of the transaction yet, even if their positions are lower than `reached`.
+/// `upto` is the end of the change's transaction. Comparing positions is not enough: an empty batch may have moved
+/// `reached` past the change's position, but not yet to `upto`. Then the lane has no change of this transaction.
 fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
     let between = || batch.steps == Steps::Ordinal && position.boundary() != reached.boundary();
@@ -263,8 +264,7 @@ impl Share {
 
     /// Returns the index of the first change in the group that ends at `end`.
     fn group_start(&self, end: usize) -> usize {
-        let marks = self.batch.marks().iter().rev().map(|mark| self.index_of(mark.changes));
-        marks.into_iter().find(|&start| start < end).unwrap_or(0)
+        self.batch.marks().iter().rev().map(|mark| self.index_of(mark.changes)).find(|&start| start < end).unwrap_or(0)
     }
 
     fn bytes(&self, pick: usize) -> usize {

@@ -202,7 +202,8 @@ fn transaction_is_staged_only_if_its_end_is_late() {
     assert_eq!(keys(&sent(&mut lane, MS * 3).unwrap().changes), ["a", "b"]);
     lane.push(puts(3, 1, &["c"], NOW, false));
     assert!(matches!(lane.next(until, NOW).unwrap(), Action::Wait(_)));
-    assert!(matches!(lane.next(until + PAUSE, NOW).unwrap(), Action::Stage(_)), "the rest of the transaction is late");
+    let late = until + NEXT_CHANGE_WAIT;
+    assert!(matches!(lane.next(late, NOW).unwrap(), Action::Stage(_)), "the rest of the transaction is late");
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn without_staging_only_a_large_transaction_is_split() {
     assert_eq!((keys(&commit.changes).len(), upto(&commit)), (4, Position::Start.plus(4)));
     split.landed(MS);
     assert!(sent(&mut split, MS * 2).is_none());
-    let commit = sent(&mut split, MS * 2 + PAUSE).unwrap();
+    let commit = sent(&mut split, MS * 2 + NEXT_CHANGE_WAIT).unwrap();
     assert_eq!((keys(&commit.changes).len(), upto(&commit)), (1, Position::Start.plus(5)));
 }
 
@@ -281,7 +282,7 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
 struct Expired;
 
 impl Converter for Expired {
-    crate::without!(left_out, expires, identity_key, identity, heartbeats, heartbeat);
+    crate::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
 
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::Delete)

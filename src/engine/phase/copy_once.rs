@@ -13,7 +13,7 @@ use crate::engine::diff::key_digest::KeyDigest;
 use crate::engine::diff::pages::Pages;
 use crate::engine::diff::tally::Tally;
 use crate::engine::flow::resync_handoff::Handoff;
-use crate::engine::phase::resync::{Comparer, Look, whole};
+use crate::engine::phase::resync::{Comparer, OnPage, all_ranges};
 use crate::engine::phase::snapshot;
 use crate::engine::pipeline::Pipeline;
 use crate::engine::plan;
@@ -54,29 +54,29 @@ pub struct Copied {
 /// Copies everything once. Returns `None` if the pipeline was told to stop first.
 pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Option<Copied>> {
     let pipeline = claimed.pipeline;
-    claimed.state(State::Snapshot, "copying");
+    claimed.set_state(State::Snapshot, "copying");
     let newest = plan::newest_clone(lanes);
     let (last, mark) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
-    let begun = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);
-    if !begun {
+    let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);
+    if !resumes {
         pipeline.unless_stopped(pipeline.source_store.begin()).await?;
     }
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
-    let differs = !begun && preflight::is_seeded(pipeline).await?;
-    let held = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&StreamMark::Loaded.id()));
-    let first = !held && !claimed.foreign && !differs;
-    // Until the first copy is complete, `force` allows any source.
-    if held || ((begun || differs) && !claimed.foreign) {
+    let is_seeded = !resumes && preflight::is_seeded(pipeline).await?;
+    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&StreamMark::Loaded.id()));
+    let first = !has_copy && !claimed.foreign && !is_seeded;
+    // Check that the source is the copied one. With `force`, skip the check until the first copy is complete.
+    if has_copy || ((resumes || is_seeded) && !claimed.foreign) {
         preflight::refuse_empty_or_other_source(pipeline).await?;
     }
-    if held && !begun {
+    if has_copy && !resumes {
         refuse_added_items(claimed, lanes, true).await?;
     }
     waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
     let (store, one_moment) = snapshot::view(pipeline).await?;
-    let walk = if begun { last } else { begin(claimed, lanes, newest + 1, differs).await? };
-    // A complete comparison counts every row itself, so earlier counts do not matter.
-    let again = begun || differs;
+    let walk = if resumes { last } else { begin(claimed, lanes, newest + 1, is_seeded).await? };
+    // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
+    let compares_all = resumes || is_seeded;
     let mut copied = Copied::default();
     let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
     if !snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await? {
@@ -88,13 +88,13 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
     // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
     // cannot differ.
-    if !(one_moment && first && !begun) {
-        if again {
+    if !(one_moment && first && !resumes) {
+        if compares_all {
             copied = Copied::default();
         }
-        let mut look = |page: &Batch| count(converter, now, page, &mut copied);
+        let mut on_page = |page: &Batch| count(converter, now, page, &mut copied);
         let keep_extra = claimed.foreign && !pipeline.settings.prune;
-        let (tally, keys) = compare(claimed, &store, again, keep_extra, &mut look).await?;
+        let (tally, keys) = compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
         copied.written = loaded + tally.missing + tally.different;
         copied.removed = tally.extra - tally.kept;
         copied.kept = tally.kept;
@@ -124,42 +124,39 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
 }
 
 /// Commits the names of a new copy's ranges in every lane, before the first page is read. If the destination already
-/// holds an older state (`differs`), there are no ranges: the comparison then does all the work.
-async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, differs: bool) -> Result<WalkId> {
+/// holds an older state (`is_seeded`), there are no ranges: the comparison then does all the work.
+async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
     upto.extend(preflight::mark(claimed.pipeline).await?);
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
-    let ranges = if differs { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
-    for range in ranges {
-        upto.push((walk.range(&range.name), Position::Start));
-    }
+    let ranges = if is_seeded { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
+    upto.extend(snapshot::range_marks(walk, &ranges));
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
     // at a new head and resyncs.
-    let seq = claimed.dispatcher.mark(&plan::replaced_by_pin(lanes), &upto)?;
-    claimed.passed(seq).await?;
+    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
     Ok(walk)
 }
 
-/// Removes rows that only the sink has. If `again` is true, first compares all rows of the source with the sink. The
-/// source is not followed, so no newer change can come in between. Also returns the digest of the keys that both sides
-/// have.
+/// Compares the sink with the source, and removes the rows that only the sink has, unless `keep_extra` is set. With
+/// `compares_all`, first writes the rows that are missing or different. No tail runs, so these writes cannot overwrite
+/// a newer change. Returns the counts, and the digest of the keys that both sides have.
 async fn compare(
     claimed: &mut ClaimedLanes<'_>,
     store: &Arc<dyn Store>,
-    again: bool,
+    compares_all: bool,
     keep_extra: bool,
-    look: &mut Look<'_>,
+    on_page: &mut OnPage<'_>,
 ) -> Result<(Tally, KeyDigest)> {
     let pipeline = claimed.pipeline;
     let handoff = Handoff::default();
     let comparer = Comparer::new(claimed, &handoff);
     let mut comparer = Comparer { source: Arc::clone(store), live: false, keep_extra, ..comparer };
     let work = async {
-        if again {
-            comparer.over_source(None, whole(store.as_ref()).await?, look).await?;
+        if compares_all {
+            comparer.walk_source(None, all_ranges(store.as_ref()).await?, on_page).await?;
         }
-        comparer.over_sink(None, whole(pipeline.sink_store.as_ref()).await?).await?;
+        comparer.walk_sink(None, all_ranges(pipeline.sink_store.as_ref()).await?).await?;
         Ok((comparer.tally, comparer.common))
     };
     let mut work = std::pin::pin!(work);
@@ -182,9 +179,7 @@ async fn compare(
         }
     };
     report::compared(pipeline.settings.stream.as_str(), &tally);
-    let last = claimed.dispatcher.frontier().last_seq();
-    claimed.dispatcher.flush()?;
-    claimed.passed(last).await?;
+    claimed.flush().await?;
     Ok((tally, common))
 }
 
@@ -212,7 +207,7 @@ pub(crate) async fn refuse_added_items(
         claimed.foreign = true;
     } else if tally.extra > 0 {
         return Err(Error::config(format!(
-            "update the copy of {}: others have changed the copy since the last `clone`, and it has {} \
+            "cannot update the copy of {}: others have changed the copy since the last `clone`, and it has {} \
              items that the source does not have; driftless changed nothing; remove these items with \
              `--replace-copy`, or keep them with `force: true`{}",
             settings.stream,

@@ -23,17 +23,17 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, Stamp)>;
 
-/// Returns the tables that need a mark. The result is empty if the source cannot distinguish two tables of one name.
+/// Returns the tables that have a [`Stamp`], and so need a mark. Some sources have no stamps.
 fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
     tables.iter().filter_map(|table| Some((table.name.clone(), store.stamp(table)?))).collect()
 }
 
-/// Returns the marks that a pin writes for the tables that it covers.
+/// Returns the checkpoint marks that record which tables the copy covers. The lanes commit them with the pin.
 pub(crate) fn marks(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
-    written(&streamed(store, tables))
+    all_marks(&streamed(store, tables))
 }
 
-fn written(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
+fn all_marks(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
     let first = (!streamed.is_empty()).then(|| (StreamMark::Table("").id(), Position::End));
     first.into_iter().chain(streamed.iter().map(|(_, stamp)| mark(stamp))).collect()
 }
@@ -45,12 +45,12 @@ fn mark(stamp: &Stamp) -> (PartitionId, Position) {
 
 /// Returns whether the stream has delivered every change of a table since the table was copied. `mark` is the recorded
 /// fingerprint, and `stamp` describes the table now.
-fn goes_on(mark: &Position, stamp: &Stamp) -> bool {
+fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
     match mark.boundary() {
         // An earlier release wrote no fingerprint.
         None => true,
         Some([]) => false,
-        Some(before) => str::from_utf8(before).is_ok_and(|before| (stamp.goes_on)(before, &stamp.fingerprint)),
+        Some(before) => str::from_utf8(before).is_ok_and(|before| (stamp.is_continuous)(before, &stamp.fingerprint)),
     }
 }
 
@@ -59,22 +59,22 @@ fn goes_on(mark: &Position, stamp: &Stamp) -> bool {
 /// # Errors
 /// PositionLost, if the copy or the sink lacks rows.
 pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
-    let mut upto = unwritten(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
+    let mut upto = missing_marks(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
     let lost = claimed.pipeline.sink.lost(tables).await?;
     if !lost.is_empty() {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
         // would not notice that they are empty.
         upto = vec![(StreamMark::Replaced.id(), Position::End)];
     }
-    if let Some(seq) = remember(claimed, &upto)? {
-        claimed.passed(seq).await?;
+    if let Some(seq) = replace_marks(claimed, &upto)? {
+        claimed.wait_until_durable(seq).await?;
     }
     if lost.is_empty() {
         return Ok(());
     }
     Err(Error::position_lost(format!(
-        "continue the copy: tables were dropped in the destination, were renamed at the source, or lack the values of \
-         new columns: {}; a resync corrects them",
+        "cannot continue the copy: data is missing in these tables: {}; each was dropped in the destination, was \
+         renamed at the source, or lacks the values of a new column; a resync corrects them",
         lost.join(", ")
     )))
 }
@@ -89,9 +89,9 @@ pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Re
     pipeline.source_store.tables().await
 }
 
-/// Repeats [`prove`]'s check of the source's tables while the stream runs. `failed_before` says whether the last check
-/// failed. Only a second failure in a row is an error. This delay lets a source that checks its own tables end the
-/// stream first, so that the journal records the gap, too.
+/// Checks, while the stream runs, that the copy still covers the source's tables. `failed_before` says whether the last
+/// check failed. Only a second failure in a row is an error. This gives a source that checks its own tables the time to
+/// end the stream first, so that the journal records the gap, too.
 ///
 /// # Errors
 /// PositionLost, if the copy lacks changes that the stream will not deliver.
@@ -103,33 +103,33 @@ pub(crate) fn recheck(
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
     let streamed = streamed(claimed.pipeline.source_store.as_ref(), &tables);
-    let upto = match unwritten(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
+    let upto = match missing_marks(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
         Err(_) if !std::mem::replace(failed_before, true) => return Ok(()),
         upto => upto?,
     };
     *failed_before = false;
     // Write no mark within a source transaction: it would commit the first half of that transaction.
     if !claimed.dispatcher.is_open() {
-        remember(claimed, &upto)?;
+        replace_marks(claimed, &upto)?;
     }
     Ok(())
 }
 
 /// Makes every lane write the marks in `upto` over its old ones. Returns the sequence number to wait for, or `None` if
 /// there are no marks.
-fn remember(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
+fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
     let old: Vec<PartitionId> = upto.iter().map(|(mark, _)| mark.clone()).collect();
     if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
 }
 
-/// Returns the marks that a lane lacks or has with another fingerprint. Returns all marks for a copy by an earlier
-/// release, which wrote no marks. Fails if the copy lacks changes.
-fn unwritten(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
+/// Returns the table marks to write: those that are missing or outdated in any lane. If an earlier release made the
+/// copy, it has no such marks, so all are returned. Fails if the copy lacks changes.
+fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
-        return Ok(written(streamed));
+        return Ok(all_marks(streamed));
     }
     let lacks_changes =
-        |stamp: &Stamp| lanes.iter().any(|lane| !goes_on(lane.get(&StreamMark::Table(&stamp.id).id()), stamp));
+        |stamp: &Stamp| lanes.iter().any(|lane| !has_all_changes(lane.get(&StreamMark::Table(&stamp.id).id()), stamp));
     let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
     let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
     if names.is_empty() {
@@ -137,8 +137,8 @@ fn unwritten(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(Par
         return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
     }
     Err(Error::position_lost(format!(
-        "continue the copy: it lacks changes of tables that were created, altered or published again at the source: \
-         {}; a resync corrects them",
+        "cannot continue the copy: it lacks changes of tables that were created, altered or published again at the \
+         source: {}; a resync corrects them",
         names.join(", ")
     )))
 }
@@ -150,7 +150,7 @@ mod tests {
     use crate::model::WalkId;
 
     fn stamp(id: &str, fingerprint: &str) -> Stamp {
-        Stamp { id: id.into(), fingerprint: fingerprint.into(), goes_on: |before, now| now.starts_with(before) }
+        Stamp { id: id.into(), fingerprint: fingerprint.into(), is_continuous: |before, now| now.starts_with(before) }
     }
 
     fn tables(ids: &[&str]) -> StreamedTables {
@@ -158,28 +158,28 @@ mod tests {
     }
 
     fn pinned(ids: &[&str]) -> Checkpoint {
-        written(&tables(ids)).into_iter().collect()
+        all_marks(&tables(ids)).into_iter().collect()
     }
 
     #[test]
     fn table_added_without_a_pin_is_a_gap() {
         let lanes = [pinned(&["1", "2"]), pinned(&["1", "2"])];
-        assert_eq!(unwritten(&lanes, &tables(&["2", "1"])).unwrap(), []);
-        assert_eq!(unwritten(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
-        let error = unwritten(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
+        assert_eq!(missing_marks(&lanes, &tables(&["2", "1"])).unwrap(), []);
+        assert_eq!(missing_marks(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
+        let error = missing_marks(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
         assert!(error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"), "{error}");
         let anew = vec![(String::new(), stamp("9", ""))];
-        assert_eq!(unwritten(&[pinned(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(missing_marks(&[pinned(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
     }
 
     #[test]
     fn tables_pinned_by_an_earlier_release_are_recorded_as_complete() {
         let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
-        let upto = unwritten(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
+        let upto = missing_marks(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
         assert_eq!(upto, [(StreamMark::Table("").id(), Position::End), (StreamMark::Table("1").id(), Position::End)]);
-        assert_eq!(unwritten(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
+        assert_eq!(missing_marks(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
         let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
-        let upto = unwritten(&[pinned(&["1"])], &now).unwrap();
+        let upto = missing_marks(&[pinned(&["1"])], &now).unwrap();
         assert_eq!(
             upto,
             [(StreamMark::Table("1").id(), Position::at("a"))],
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn only_a_table_altered_outside_the_stream_is_a_gap() {
         let of = |fingerprint| vec![("public.t".to_owned(), stamp("1", fingerprint))];
-        let lanes = [written(&of("a")).into_iter().collect::<Checkpoint>()];
-        assert_eq!(unwritten(&lanes, &of("a")).unwrap(), []);
-        assert_eq!(unwritten(&lanes, &of("ab")).unwrap(), [(StreamMark::Table("1").id(), Position::at("ab"))]);
-        assert_eq!(unwritten(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
+        let lanes = [all_marks(&of("a")).into_iter().collect::<Checkpoint>()];
+        assert_eq!(missing_marks(&lanes, &of("a")).unwrap(), []);
+        assert_eq!(missing_marks(&lanes, &of("ab")).unwrap(), [(StreamMark::Table("1").id(), Position::at("ab"))]);
+        assert_eq!(missing_marks(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
     }
 }

@@ -9,8 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::engine::claimed_lanes::{ClaimedLanes, Event, TICK};
 use crate::engine::diff::tally::Tally;
 use crate::engine::flow::resync_handoff::Handoff;
-use crate::engine::phase::covered_tables;
 use crate::engine::phase::resync::Comparer;
+use crate::engine::phase::{covered_tables, snapshot};
 use crate::engine::pipeline::{Pipeline, RepairRequest};
 use crate::engine::plan::{self, Plan};
 use crate::engine::preflight;
@@ -22,11 +22,11 @@ use crate::source::{Fut, Tail};
 use crate::telemetry::waits::waiting;
 
 /// How close the sink is to being consistent.
-enum Settling {
+enum Consistency {
     /// The walks of a resync are running.
     Walking { generation: u64 },
-    /// No walk is running. The loop waits for the source's next head.
-    WantHead,
+    /// No resync is reading the stores. The loop needs a new head from the source, which the lanes must then reach.
+    NeedsHead,
     /// The sink becomes consistent when the frontier covers this head.
     Until(Checkpoint),
     /// The sink is consistent.
@@ -53,8 +53,8 @@ struct SideTasks<'p> {
     /// The running walk of a resync or repair.
     comparer: Option<Fut<'p, Tally>>,
     /// The channel to the operator who requested a repair; `None` for a resync.
-    asked: Option<RepairRequest>,
-    /// The pending request for the head that [`Settling::WantHead`] waits for.
+    requester: Option<RepairRequest>,
+    /// The pending request for the head that [`Consistency::NeedsHead`] waits for.
     target: Option<Fut<'p, Checkpoint>>,
     /// The source's answer to the request in `target`.
     answer: Option<Result<Checkpoint>>,
@@ -64,7 +64,7 @@ struct SideTasks<'p> {
     tables: Fut<'p, Vec<Arc<Table>>>,
     /// Whether the last check found a table whose changes the stream may have missed.
     tables_check_failed: bool,
-    settling: Settling,
+    consistency: Consistency,
 }
 
 /// Follows the source until the pipeline is told to stop. Sets `made_progress` once the sink is consistent.
@@ -81,30 +81,32 @@ pub(crate) async fn run(
     claimed.opened();
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
-    let asked = if plan == Plan::Follow { repairs.try_recv().ok() } else { None };
-    let asked = asked.filter(|asked| !asked.is_closed());
-    let plan = if asked.is_some() { resync_first(claimed).await? } else { plan };
+    let requester = if plan == Plan::Follow { repairs.try_recv().ok() } else { None };
+    let requester = requester.filter(|requester| !requester.is_closed());
+    let plan = if requester.is_some() { resync_first(claimed).await? } else { plan };
     let handoff = Handoff::default();
-    let mut tasks = SideTasks::new(claimed, &handoff, &plan, asked);
+    let mut tasks = SideTasks::new(claimed, &handoff, &plan, requester);
     loop {
-        turn(claimed, tail.as_mut(), &handoff).await?;
-        // Keep closed partitions while the loop waits for the frontier to cover a head: the head may name them.
-        if tasks.comparer.is_none() && matches!(tasks.settling, Settling::Done) {
+        advance_and_release(claimed, tail.as_mut(), &handoff).await?;
+        // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
+        // still list them.
+        if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
             forget_ended(claimed)?;
         }
-        tasks.wants_head(claimed);
-        if settled(claimed, &mut tasks.settling, made_progress)? {
+        tasks.request_needed_head(claimed);
+        if declare_consistent(claimed, &mut tasks.consistency)? {
+            *made_progress = true;
             tasks.building = Some(claimed.pipeline.sink.settle(tables));
         }
-        show(claimed, &tasks.settling);
+        publish_state(claimed, &tasks.consistency);
         if let Some(change) = lane_count_restart(claimed, &tasks) {
-            return end(claimed, tasks, change).await;
+            return drain_and_fail(claimed, tasks, change).await;
         }
         let event = match tasks.event(claimed, tail.as_mut(), repairs).await {
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
             Err(error) if error.fault().is_recoverable() || error.fault() == Fault::Config => {
-                return end(claimed, tasks, error).await;
+                return drain_and_fail(claimed, tasks, error).await;
             }
             event => event?,
         };
@@ -117,7 +119,7 @@ pub(crate) async fn run(
                     let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
                     tail.release(&upto).await?;
                 }
-                tasks.take(claimed, wakeup)?;
+                tasks.handle(claimed, wakeup)?;
             }
             Event::Poll => {}
             Event::Stop => break,
@@ -129,7 +131,7 @@ pub(crate) async fn run(
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn end(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<()> {
+async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<()> {
     drop(tasks);
     claimed.drain().await?;
     Err(error)
@@ -137,35 +139,35 @@ async fn end(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error)
 
 impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
-    fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, asked: Option<RepairRequest>) -> Self {
+    fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, requester: Option<RepairRequest>) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let is_marked = frontier.names(&StreamMark::Table("").id());
         let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
-        let (comparer, settling) = if let Plan::Resync { generation } = *plan {
+        let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
             let (state, reason) = State::of_resync(generation);
-            claimed.state(state, reason);
+            claimed.set_state(state, reason);
             let resync: Fut<'p, Tally> = Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
-            (Some(resync), Settling::Walking { generation })
+            (Some(resync), Consistency::Walking { generation })
         } else {
-            show(claimed, &Settling::WantHead);
-            (None, Settling::WantHead)
+            publish_state(claimed, &Consistency::NeedsHead);
+            (None, Consistency::NeedsHead)
         };
         Self {
             handoff,
             comparer,
-            asked,
+            requester,
             target: None,
             answer: None,
             building: None,
             tables,
             tables_check_failed: false,
-            settling,
+            consistency,
         }
     }
 
     /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
     async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Wakeup> {
-        let may_ask = self.asked.is_none() && !matches!(self.settling, Settling::Walking { .. });
+        let may_ask = self.requester.is_none() && !matches!(self.consistency, Consistency::Walking { .. });
         tokio::select! {
             biased;
             tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
@@ -181,9 +183,9 @@ impl<'p> SideTasks<'p> {
         }
     }
 
-    /// Requests the source's head, if [`Settling::WantHead`] waits for it and no request is pending.
-    fn wants_head(&mut self, claimed: &ClaimedLanes<'p>) {
-        if matches!(self.settling, Settling::WantHead) && self.target.is_none() {
+    /// Requests the source's head, if [`Consistency::NeedsHead`] waits for it and no request is pending.
+    fn request_needed_head(&mut self, claimed: &ClaimedLanes<'p>) {
+        if matches!(self.consistency, Consistency::NeedsHead) && self.target.is_none() {
             claimed.signals.read_ahead.clear();
             self.target = Some(Box::pin(request_head(claimed.pipeline)));
         }
@@ -200,12 +202,12 @@ impl<'p> SideTasks<'p> {
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
         {
-            self.settling = Settling::Until(head.tail());
+            self.consistency = Consistency::Until(head.tail());
         }
         Ok(event)
     }
 
-    fn take<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
+    fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
         match wakeup {
             Wakeup::Batch(batch) => claimed.dispatcher.batch(batch)?,
             Wakeup::Noted => {}
@@ -220,25 +222,25 @@ impl<'p> SideTasks<'p> {
             }
             Wakeup::Compared(tally) => {
                 self.comparer = None;
-                let asked = self.asked.take();
-                if let Settling::Walking { generation } = self.settling {
-                    finish_resync(claimed, generation, tally, asked)?;
-                    self.settling = Settling::WantHead;
-                } else if let Some(asked) = asked {
+                let requester = self.requester.take();
+                if let Consistency::Walking { generation } = self.consistency {
+                    finish_resync(claimed, generation, tally, requester)?;
+                    self.consistency = Consistency::NeedsHead;
+                } else if let Some(requester) = requester {
                     if let Ok(tally) = &tally {
-                        compared(claimed, tally);
+                        report_comparison(claimed, tally);
                     }
                     // The operator may have left; the repair itself is done.
-                    drop(asked.send(tally));
+                    drop(requester.send(tally));
                 }
             }
             Wakeup::Repair(Some(request)) => {
-                self.asked = Some(request);
+                self.requester = Some(request);
                 self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair()));
             }
             // The channel is closed, so each read would return at once. Store a dummy request, because the loop does
-            // not read the channel while `asked` holds one.
-            Wakeup::Repair(None) => self.asked = Some(oneshot::channel().0),
+            // not read the channel while `requester` holds one.
+            Wakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
         }
         Ok(())
     }
@@ -254,7 +256,7 @@ async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
 }
 
 /// Does the work between two waits: advances the frontier, and lets the source forget older changes.
-async fn turn(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Handoff) -> Result<()> {
+async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Handoff) -> Result<()> {
     let moved = claimed.dispatcher.advance();
     handoff.serve(&mut claimed.dispatcher)?;
     claimed.tick();
@@ -267,8 +269,9 @@ async fn turn(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Han
     Ok(())
 }
 
-/// Starts a resync for a requested repair, before the lanes get any change. The stream may begin with a patch whose row
-/// the sink lacks. Lanes can complete such a patch from the source, but only while the sink is not consistent.
+/// Runs a requested repair as a resync, which starts before the lanes get any change. The reason: the stream may begin
+/// with a patch whose row the sink lacks. Lanes complete such a patch from the source only while the sink counts as not
+/// consistent, as it does during a resync.
 ///
 /// The resync is a new generation without a new pin. So even after a crash, the next session finishes the resync before
 /// it counts the sink as consistent.
@@ -278,17 +281,14 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
     let generation = last + 1;
     let (state, reason) = State::of_resync(generation);
-    claimed.state(state, reason);
+    claimed.set_state(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
     report::consistency(pipeline.settings.stream.as_str(), false);
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (WalkId::Sweep(generation).id(), Position::Start)];
-    for range in pipeline.source_store.ranges(1).await? {
-        upto.push((walk.range(&range.name), Position::Start));
-    }
+    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(1).await?));
     let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), StreamMark::Settled(last).id()];
-    let seq = claimed.dispatcher.mark(&forget, &upto)?;
-    claimed.passed(seq).await?;
+    claimed.mark(&forget, &upto).await?;
     Ok(Plan::Resync { generation })
 }
 
@@ -297,12 +297,12 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
 /// may the next session claim another number.
 fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Option<Error> {
     let (has, wanted) = (claimed.lanes.len(), usize::from(claimed.pipeline.settings.scope.lanes));
-    let is_done = matches!(tasks.settling, Settling::Done) && tasks.comparer.is_none();
+    let is_done = matches!(tasks.consistency, Consistency::Done) && tasks.comparer.is_none();
     let is_time = has != wanted && is_done && !claimed.dispatcher.is_open();
     is_time.then(|| Error::transient(format!("restarting with {wanted} lanes (was {has})")))
 }
 
-/// Takes the next step, if any, to forget closed partitions, which will never get another change.
+/// Removes closed partitions from the lanes' checkpoints, one step for each call.
 fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     if claimed.dispatcher.is_open() {
         return Ok(());
@@ -314,7 +314,7 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 }
 
 /// Reports a finished comparison and its repairs.
-fn compared(claimed: &ClaimedLanes<'_>, tally: &Tally) {
+fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
     report::compared(claimed.pipeline.settings.stream.as_str(), tally);
     claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
 }
@@ -325,18 +325,14 @@ fn finish_resync(
     claimed: &ClaimedLanes<'_>,
     generation: u64,
     tally: Result<Tally>,
-    asked: Option<RepairRequest>,
+    requester: Option<RepairRequest>,
 ) -> Result<()> {
-    let told = match &tally {
-        Ok(tally) => Ok(*tally),
-        Err(error) => Err(Error::new(error.fault(), error.to_string())),
-    };
-    if let Some(asked) = asked {
+    if let Some(requester) = requester {
         // The operator may have left.
-        drop(asked.send(told));
+        drop(requester.send(tally.as_ref().copied().map_err(|error| Error::new(error.fault(), error.to_string()))));
     }
     let tally = tally?;
-    compared(claimed, &tally);
+    report_comparison(claimed, &tally);
     if generation > 1 {
         report::kept(claimed.pipeline.settings.stream.as_str(), tally.kept);
     }
@@ -344,14 +340,14 @@ fn finish_resync(
 }
 
 /// Declares the sink consistent if the frontier covers the awaited head. Returns whether it did.
-fn settled(claimed: &mut ClaimedLanes<'_>, settling: &mut Settling, made_progress: &mut bool) -> Result<bool> {
-    let Settling::Until(head) = settling else { return Ok(false) };
+fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<bool> {
+    let Consistency::Until(head) = consistency else { return Ok(false) };
     let frontier = claimed.dispatcher.frontier().checkpoint();
     if !frontier.covers(head) || claimed.dispatcher.is_open() {
         return Ok(false);
     }
     if !claimed.signals.read_ahead.settle() {
-        *settling = Settling::WantHead;
+        *consistency = Consistency::NeedsHead;
         return Ok(false);
     }
     // The mark tells later sessions that lanes may no longer read rows ahead of the tail.
@@ -359,8 +355,7 @@ fn settled(claimed: &mut ClaimedLanes<'_>, settling: &mut Settling, made_progres
     if *frontier.get(&mark) != Position::End {
         claimed.dispatcher.mark(&[], &[(mark, Position::End)])?;
     }
-    *settling = Settling::Done;
-    *made_progress = true;
+    *consistency = Consistency::Done;
     report::consistency(claimed.pipeline.settings.stream.as_str(), true);
     claimed.pipeline.status.update(|status| {
         status.consistent = true;
@@ -370,16 +365,15 @@ fn settled(claimed: &mut ClaimedLanes<'_>, settling: &mut Settling, made_progres
     Ok(true)
 }
 
-fn show(claimed: &ClaimedLanes<'_>, settling: &Settling) {
+fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
     claimed.pipeline.status.update(|status| {
         let mut reason = "";
-        match settling {
-            Settling::Walking { generation } => (status.state, reason) = State::of_resync(*generation),
-            Settling::Done | Settling::WantHead | Settling::Until(_) => {
-                // A consistent copy stays consistent while the source does not answer, even if a new session begins.
-                let is_away = status.consistent && !status.silence.is_zero();
-                status.follows(matches!(settling, Settling::Done) || is_away);
-            }
+        if let Consistency::Walking { generation } = consistency {
+            (status.state, reason) = State::of_resync(*generation);
+        } else {
+            // A consistent copy stays consistent while the source does not answer, even if a new session begins.
+            let is_away = status.consistent && !status.silence.is_zero();
+            status.set_following(matches!(consistency, Consistency::Done) || is_away);
         }
         if status.reason != reason {
             reason.clone_into(&mut status.reason);
@@ -391,6 +385,6 @@ fn show(claimed: &ClaimedLanes<'_>, settling: &Settling) {
 async fn wait<T>(future: &mut Option<Fut<'_, T>>) -> Result<T> {
     match future {
         Some(future) => future.await,
-        None => Err(std::future::pending::<Error>().await),
+        None => std::future::pending().await,
     }
 }

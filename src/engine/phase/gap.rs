@@ -28,16 +28,16 @@ impl Gap {
 }
 
 impl ClaimedLanes<'_> {
-    /// Reports the gap `lost` once, and shows it in the status.
-    pub(crate) fn gap(&self, lost: &Gap) {
-        if !lost.reported {
-            report::gap_opened(self.pipeline.settings.stream.as_str(), &lost.why);
+    /// Reports a gap once, and shows it in the status.
+    pub(crate) fn report_gap(&self, gap: &Gap) {
+        if !gap.reported {
+            report::gap_opened(self.pipeline.settings.stream.as_str(), &gap.why);
         }
         self.pipeline.status.update(|status| {
-            status.gaps += u64::from(!lost.reported);
+            status.gaps += u64::from(!gap.reported);
             status.state = State::Gap;
             status.consistent = false;
-            status.reason.clone_from(&lost.why);
+            status.reason.clone_from(&gap.why);
         });
     }
 }

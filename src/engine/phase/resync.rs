@@ -32,12 +32,12 @@ use crate::store::{Range, Store};
 const PAGES: usize = 64;
 
 /// A function that is called for each page of the source.
-pub(crate) type Look<'a> = dyn FnMut(&Batch) -> Result<()> + Send + 'a;
+pub(crate) type OnPage<'a> = dyn FnMut(&Batch) -> Result<()> + Send + 'a;
 
 /// The store that a walk scans.
 enum Scanned<'l, 'f> {
     /// The source, with a function to call for each page.
-    Source(&'l mut Look<'f>),
+    Source(&'l mut OnPage<'f>),
     Sink,
 }
 
@@ -80,18 +80,18 @@ impl<'a> Comparer<'a> {
         let snapshot = WalkId::Snapshot(generation);
         if *checkpoint.get(&snapshot.id()) != Position::End {
             let ranges = resumed(self.source.as_ref(), &checkpoint, snapshot).await?;
-            self.over_source(Some(snapshot), ranges, &mut |_| Ok(())).await?;
+            self.walk_source(Some(snapshot), ranges, &mut |_| Ok(())).await?;
             self.finish(snapshot, &checkpoint).await?;
         }
         let sweep = WalkId::Sweep(generation);
         let sink = self.pipeline.sink_store.as_ref();
         let mut ranges = resumed(sink, &checkpoint, sweep).await?;
         if sweep.ranges(&checkpoint).next().is_none() {
-            ranges = whole(sink).await?;
+            ranges = all_ranges(sink).await?;
             let marks = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
             self.handoff.mark(Vec::new(), marks.collect()).await?;
         }
-        self.over_sink(Some(sweep), ranges).await?;
+        self.walk_sink(Some(sweep), ranges).await?;
         self.finish(sweep, &checkpoint).await?;
         Ok(self.tally)
     }
@@ -100,10 +100,10 @@ impl<'a> Comparer<'a> {
     pub(crate) async fn repair(mut self) -> Result<Tally> {
         preflight::refuse_empty_or_other_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
-        let ranges = whole(self.pipeline.sink_store.as_ref()).await?;
-        self.over_sink(None, ranges).await?;
-        let ranges = whole(self.source.as_ref()).await?;
-        self.over_source(None, ranges, &mut |_| Ok(())).await?;
+        let ranges = all_ranges(self.pipeline.sink_store.as_ref()).await?;
+        self.walk_sink(None, ranges).await?;
+        let ranges = all_ranges(self.source.as_ref()).await?;
+        self.walk_source(None, ranges, &mut |_| Ok(())).await?;
         // The operator will look at the sink next, so everything must be durable before the answer.
         self.handoff.mark(Vec::new(), Vec::new()).await?;
         Ok(self.tally)
@@ -111,60 +111,67 @@ impl<'a> Comparer<'a> {
 
     /// Walks over the source and writes the rows that the sink lacks or has with other contents. If `id` is given, the
     /// checkpoint records the walk under this name.
-    pub(crate) async fn over_source(&mut self, id: Option<WalkId>, ranges: Ranges, look: &mut Look<'_>) -> Result<()> {
-        self.begins(ranges.len());
+    pub(crate) async fn walk_source(
+        &mut self,
+        id: Option<WalkId>,
+        ranges: Ranges,
+        on_page: &mut OnPage<'_>,
+    ) -> Result<()> {
+        self.reset_progress(ranges.len());
         for (range, after) in ranges {
-            let mut over = Scanned::Source(&mut *look);
-            self.over(id, &range, &range.table, after, &mut over).await?;
+            self.walk_range(id, &range, &range.table, after, &mut Scanned::Source(&mut *on_page)).await?;
         }
         Ok(())
     }
 
     /// Walks over the sink and removes the rows that the source lacks. If `id` is given, the checkpoint records the
     /// walk under this name.
-    pub(crate) async fn over_sink(&mut self, id: Option<WalkId>, ranges: Ranges) -> Result<()> {
+    pub(crate) async fn walk_sink(&mut self, id: Option<WalkId>, ranges: Ranges) -> Result<()> {
         let tables: HashMap<_, _> =
             self.source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
-        self.begins(ranges.len());
+        self.reset_progress(ranges.len());
         for (range, after) in ranges {
             // Skip tables outside the stream's scope.
             let Some(table) = tables.get(&range.table.name) else { continue };
-            self.over(id, &range, table, after, &mut Scanned::Sink).await?;
+            self.walk_range(id, &range, table, after, &mut Scanned::Sink).await?;
         }
         Ok(())
     }
 
     /// Walks over a range from the position `after`, one window after the other. For each window it writes the
     /// differences, then the position.
-    async fn over(
+    async fn walk_range(
         &mut self,
         walk: Option<WalkId>,
         range: &Range,
         table: &Arc<Table>,
         mut after: Position,
-        over: &mut Scanned<'_, '_>,
+        scanned: &mut Scanned<'_, '_>,
     ) -> Result<()> {
         while after != Position::End {
             self.open(Window::default()).await?;
             let mut rows = self.repair_batch().await;
             for _ in 0..PAGES {
-                after = match over {
-                    Scanned::Source(look) => self.source_page(range, &after, &mut rows, &mut **look).await?,
+                after = match scanned {
+                    Scanned::Source(on_page) => self.source_page(range, &after, &mut rows, &mut **on_page).await?,
                     Scanned::Sink => self.sink_page(range, table, &after, &mut rows).await?,
                 };
-                if after == Position::End || self.is_full(&rows) {
+                // Another page may not fit into a batch that is more than half full.
+                if after == Position::End || rows.bytes() > self.pool.batch_bytes() / 2 {
                     break;
                 }
             }
             self.write(rows, table).await?;
-            self.mark(walk, range, &after).await?;
+            if let Some(walk) = walk {
+                self.handoff.mark(Vec::new(), vec![(walk.range(&range.name), after.clone())]).await?;
+            }
         }
         self.pipeline.status.update(|status| status.walk.ranges_done += 1);
         Ok(())
     }
 
     /// Resets the progress in the status, for a new walk with this number of ranges.
-    fn begins(&self, ranges: usize) {
+    fn reset_progress(&self, ranges: usize) {
         self.pipeline.status.update(|status| status.walk = Walk { ranges, ..Walk::default() });
     }
 
@@ -175,7 +182,7 @@ impl<'a> Comparer<'a> {
         range: &Range,
         after: &Position,
         rows: &mut Batch,
-        look: &mut Look<'_>,
+        on_page: &mut OnPage<'_>,
     ) -> Result<Position> {
         let page = self.scan(self.source.as_ref(), range, after).await?;
         let (sink, converter) = (self.pipeline.sink_store.as_ref(), self.pipeline.converter.as_ref());
@@ -191,7 +198,7 @@ impl<'a> Comparer<'a> {
             found.extend(differences);
         }
         self.tally.compared += page.len() as u64;
-        look(&page)?;
+        on_page(&page)?;
         let table = rows.table(&range.table);
         for (index, difference) in found {
             let row = page.row(index);
@@ -226,16 +233,13 @@ impl<'a> Comparer<'a> {
         for (index, _) in &found {
             self.common.remove(page.row(*index), converter, true)?;
         }
-        let counted = found.iter().filter(|(_, expired)| !expired).count() as u64;
-        self.tally.extra += counted;
+        let unexpired: Vec<_> = found.iter().filter(|(_, expired)| !expired).map(|(index, _)| *index).collect();
+        self.tally.extra += unexpired.len() as u64;
         if self.keep_extra {
-            self.tally.kept += counted;
+            self.tally.kept += unexpired.len() as u64;
         } else {
             if let Some(keep) = &self.pipeline.replaced {
-                keep.keep(
-                    &page,
-                    &found.iter().filter(|(_, expired)| !expired).map(|(index, _)| *index).collect::<Vec<_>>(),
-                )?;
+                keep.keep(&page, &unexpired)?;
             }
             let number = rows.table(table);
             for (index, _) in found {
@@ -243,11 +247,6 @@ impl<'a> Comparer<'a> {
             }
         }
         Ok(page.upto().clone())
-    }
-
-    /// Returns whether another page may not fit into the batch `rows`.
-    fn is_full(&self, rows: &Batch) -> bool {
-        rows.bytes() > self.pool.batch_bytes() / 2
     }
 
     /// Closes the window and writes `rows`, except those that the tail has set or removed meanwhile. If the tail has
@@ -302,13 +301,6 @@ impl<'a> Comparer<'a> {
         rows
     }
 
-    async fn mark(&self, walk: Option<WalkId>, range: &Range, upto: &Position) -> Result<()> {
-        match walk {
-            Some(walk) => self.handoff.mark(Vec::new(), vec![(walk.range(&range.name), upto.clone())]).await,
-            None => Ok(()),
-        }
-    }
-
     async fn finish(&self, walk: WalkId, checkpoint: &Checkpoint) -> Result<()> {
         let names = walk.ranges(checkpoint).map(|(name, _)| walk.range(name)).collect();
         self.handoff.mark(names, vec![(walk.id(), Position::End)]).await
@@ -316,7 +308,7 @@ impl<'a> Comparer<'a> {
 }
 
 /// Returns all ranges of a store, from their beginning.
-pub(crate) async fn whole(store: &dyn Store) -> Result<Ranges> {
+pub(crate) async fn all_ranges(store: &dyn Store) -> Result<Ranges> {
     Ok(store.ranges(1).await?.into_iter().map(|range| (range, Position::Start)).collect())
 }
 

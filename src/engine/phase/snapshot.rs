@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::engine::claimed_lanes::{ClaimedLanes, Event};
-use crate::engine::phase::resync::resumed;
+use crate::engine::phase::resync::{OnPage, resumed};
 use crate::engine::pipeline::Pipeline;
 use crate::engine::report;
 use crate::error::Result;
@@ -20,7 +20,7 @@ use crate::telemetry::waits::waiting;
 
 /// LIMIT: ranges to read in parallel. More would not be faster, because the sink's connection is already busy. Each
 /// range also holds a batch of the pool.
-pub(crate) const AT_ONCE_MAX: usize = 8;
+const AT_ONCE_MAX: usize = 8;
 
 /// Makes the first copy of the given generation, or the rest of it after a restart. Returns false if the pipeline was
 /// told to stop first.
@@ -47,35 +47,40 @@ pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> 
     })
 }
 
+/// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
+pub(crate) fn range_marks(walk: WalkId, ranges: &[Range]) -> impl Iterator<Item = (PartitionId, Position)> {
+    ranges.iter().map(move |range| (walk.range(&range.name), Position::Start))
+}
+
 /// Records a walk as finished in every lane's checkpoint. The same commit adds `marks` and removes the walk's ranges.
 pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, marks: &[PartitionId]) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint();
     let forget: Vec<_> = walk.ranges(frontier).map(|(name, _)| walk.range(name)).collect();
     let finished: Vec<_> = marks.iter().cloned().chain([walk.id()]).map(|mark| (mark, Position::End)).collect();
-    let seq = claimed.dispatcher.mark(&forget, &finished)?;
-    claimed.passed(seq).await
+    claimed.mark(&forget, &finished).await
 }
 
-/// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `look` for each page.
+/// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `on_page` for each page.
 /// Returns false if the pipeline was told to stop first.
 pub(crate) async fn copy(
     claimed: &mut ClaimedLanes<'_>,
     walk: WalkId,
     store: &Arc<dyn Store>,
-    look: &mut (dyn FnMut(&Batch) -> Result<()> + Send),
+    on_page: &mut OnPage<'_>,
 ) -> Result<bool> {
     let frontier = claimed.dispatcher.frontier().checkpoint().clone();
-    let mut waiting = resumed(store.as_ref(), &frontier, walk).await?;
+    let mut unread = resumed(store.as_ref(), &frontier, walk).await?;
     claimed.pipeline.status.update(|status| {
         status.walk.ranges = walk.ranges(&frontier).count();
-        status.walk.ranges_done = status.walk.ranges - waiting.len();
+        status.walk.ranges_done = status.walk.ranges - unread.len();
     });
-    waiting.reverse();
+    unread.reverse();
     let at_once = claimed.pipeline.settings.parallel.clamp(1, AT_ONCE_MAX).min(claimed.pool.count() / 2).max(1);
     let mut pages = FuturesUnordered::new();
     loop {
-        while pages.len() < at_once {
-            let Some((range, after)) = waiting.pop() else { break };
+        while pages.len() < at_once
+            && let Some((range, after)) = unread.pop()
+        {
             pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, after));
         }
         if pages.is_empty() {
@@ -95,15 +100,13 @@ pub(crate) async fn copy(
             status.walk.bytes += batch.bytes() as u64;
             status.walk.ranges_done += usize::from(upto == Position::End);
         });
-        look(&batch)?;
+        on_page(&batch)?;
         claimed.dispatcher.batch(batch)?;
         if upto != Position::End {
             pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, upto));
         }
     }
-    claimed.dispatcher.flush()?;
-    let last = claimed.dispatcher.frontier().last_seq();
-    claimed.passed(last).await?;
+    claimed.flush().await?;
     Ok(true)
 }
 

@@ -19,33 +19,28 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
 /// With `snapshot: diff` and without `force`, an older state of the source counts as the stream's own data.
 pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
-    let store: &dyn Store = pipeline.sink_store.as_ref();
-    if pipeline.settings.starts_with_diff && !pipeline.settings.force {
+    let settings = &pipeline.settings;
+    if settings.starts_with_diff && !settings.force {
         compare_seed(pipeline).await?;
         return Ok(false);
     }
-    for range in store.ranges(1).await? {
-        if !has_rows(store, &range).await? {
-            continue;
-        }
-        if pipeline.settings.force {
-            report::written_over(pipeline.settings.stream.as_str());
-            return Ok(true);
-        }
-        if pipeline.sink.inspect(&pipeline.settings.stream).await?.is_some() {
-            return Err(Error::transient("open the destination: another process began to fill it in the meantime"));
-        }
-        let table = &range.table.name;
-        let what = if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") };
-        return Err(Error::config(format!(
-            "open the destination of {}: it already holds {what} that this stream did not write; first make sure that \
-             `src` and `dst` are not swapped. If an earlier configuration made this copy, use its `name`. If nothing \
-             there is needed, empty it, or set `force: true` (with `restore`: `--force`) to write over it. If it holds \
-             an older state of the source, set `snapshot: diff`",
-            pipeline.settings.stream
-        )));
+    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref()).await? else { return Ok(false) };
+    if settings.force {
+        report::written_over(settings.stream.as_str());
+        return Ok(true);
     }
-    Ok(false)
+    if pipeline.sink.inspect(&settings.stream).await?.is_some() {
+        return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
+    }
+    let table = &range.table.name;
+    let what = if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") };
+    Err(Error::config(format!(
+        "cannot open the destination of {}: it already holds {what} that this stream did not write; first make sure \
+         that `src` and `dst` are not swapped. If an earlier configuration made this copy, use its `name`. If nothing \
+         there is needed, empty it, or set `force: true` (with `restore`: `--force`) to write over it. If it holds an \
+         older state of the source, set `snapshot: diff`",
+        settings.stream
+    )))
 }
 
 /// Returns whether the first copy starts from data that the destination already holds.
@@ -72,8 +67,8 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     }
 }
 
-/// Returns whether the session resyncs, so that it must call [`refuse_empty_or_other_source`] first. If `foreign` is
-/// true, the first generation is exempt: with `force`, it overwrites other data on purpose.
+/// Returns whether the session must call [`refuse_empty_or_other_source`]. That is true for every resync, except for a
+/// first copy that `force` allows over another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
         Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
@@ -97,9 +92,10 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
     Err(refused(pipeline, "holds nothing any more"))
 }
 
-/// Fails if the source is not the one that was copied. Returns true if both sides have the same identity, if the
-/// operator allows the replacement, or if the source is a past state from a journal. `record` is the sink's record of
-/// the stream.
+/// Fails if the source is not the one that was copied. `record` is the sink's record of the stream.
+///
+/// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
+/// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
 pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
     if pipeline.may_replace_copy() {
         return Ok(true);
@@ -107,19 +103,18 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Str
     if let Some(key) = pipeline.converter.identity_key() {
         return is_same_cluster(pipeline, key).await;
     }
-    if let (Some(record), Some(identity)) = (record, identity(pipeline).await?) {
-        let lanes: Vec<_> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
-        if !plan::may_come_from(&lanes, &identity) {
-            return Err(refused(pipeline, "is not the one that was copied"));
-        }
+    if let (Some(record), Some(identity)) = (record, identity(pipeline).await?)
+        && !plan::may_come_from(&record.checkpoints(), &identity)
+    {
+        return Err(refused(pipeline, "is not the one that was copied"));
     }
     Ok(pipeline.source_identity.is_none())
 }
 
 fn refused(pipeline: &Pipeline, what: &str) -> Error {
     Error::config(format!(
-        "update the copy of {}: the source {what}; driftless changed nothing in the copy; correct `src`; \
-         or, if another pipeline made the copy, give this one a `name` of its own; or replace the copy with \
+        "cannot update the copy of {}: the source {what}; driftless changed nothing in the copy; check `src`. If \
+         another pipeline made the copy, give this pipeline a `name` of its own. To overwrite the copy, use \
          `--replace-copy`",
         pipeline.settings.stream
     ))
@@ -130,11 +125,10 @@ fn refused(pipeline: &Pipeline, what: &str) -> Error {
 async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool> {
     let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
     for table in source.tables().await? {
-        let (ours, theirs) =
-            (source.get(&table, &[key], Batch::unpooled()).await?, sink.get(&table, &[key], Batch::unpooled()).await?);
-        let named = |rows: &Batch, from_sink| match rows.rows().next() {
-            Some(row) => pipeline.converter.identity(row, from_sink),
-            None => Ok(None),
+        let ours = source.get(&table, &[key], Batch::unpooled()).await?;
+        let theirs = sink.get(&table, &[key], Batch::unpooled()).await?;
+        let named = |rows: &Batch, from_sink| {
+            rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
         };
         match (named(&ours, false)?, named(&theirs, true)?) {
             (Some(ours), Some(theirs)) if ours != theirs => {
@@ -153,8 +147,8 @@ pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Pos
     Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
 }
 
-/// Returns the source's identity. Returns `None` if the data itself contains the identity, because such data may move
-/// to another store.
+/// Returns the identity of the source's store. Returns `None` if the data has its own identity, as a Teleport cluster
+/// does: such data stays the same source when it moves to another store.
 async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
     match &pipeline.source_identity {
         Some(ask) if pipeline.converter.identity_key().is_none() => ask().await,
@@ -164,12 +158,16 @@ async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
 
 /// Returns whether a store has a row within the stream's scope.
 async fn holds_any(store: &dyn Store) -> Result<bool> {
+    Ok(first_range_with_rows(store).await?.is_some())
+}
+
+async fn first_range_with_rows(store: &dyn Store) -> Result<Option<Range>> {
     for range in store.ranges(1).await? {
         if has_rows(store, &range).await? {
-            return Ok(true);
+            return Ok(Some(range));
         }
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Returns whether a range of a store has a row within the stream's scope.

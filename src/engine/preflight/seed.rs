@@ -65,8 +65,8 @@ impl SampleComparison {
             return Ok(());
         }
         Err(Error::config(format!(
-            "open the destination of {stream}: `snapshot: diff` needs an older state of the source there, but it holds \
-             other data: {self}; correct `dst`, or replace that data with `--replace-copy`"
+            "cannot open the destination of {stream}: `snapshot: diff` needs an older state of the source there, but \
+             it holds other data: {self}; correct `dst`, or replace that data with `--replace-copy`"
         )))
     }
 }

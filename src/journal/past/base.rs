@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::part;
-use super::place::Place;
+use super::recovery_point::RecoveryPoint;
 use crate::error::{Error, Result};
-use crate::journal::reader::{Given, Reader};
+use crate::journal::reader::{Fetched, Reader};
 use crate::journal::records::Note;
 use crate::journal::{Disk, Keys, Snapshot, snapshots};
 use crate::model::{Checkpoint, Position};
@@ -26,7 +26,7 @@ pub struct Base {
 ///
 /// # Errors
 /// Corrupt, when the snapshot or anything on the way to it is damaged.
-pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &Place) -> Result<Option<Base>> {
+pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Option<Base>> {
     for snapshot in snapshots(disk, keys)?.into_iter().rev() {
         // A snapshot that began after `end` may hold changes that are too new.
         if snapshot.began > end.frame {
@@ -63,12 +63,12 @@ fn note(
 ) -> Result<(Checkpoint, Checkpoint)> {
     let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
     let mut head = None;
-    reader.skip_until(frame, |given, _| {
-        if let Given::Note(note) = given {
+    reader.skip_until(frame, |fetched, _| {
+        if let Fetched::Note(note) = fetched {
             head = wanted(note);
         }
         head.is_some()
     })?;
-    let lacks = || Error::corrupt(format!("read the journal: frame {frame} lacks the beginning or end of a snapshot"));
+    let lacks = || Error::corrupt(format!("cannot read the journal: frame {frame} lacks a snapshot's start or end"));
     Ok((head.ok_or_else(lacks)?, reader.reached().clone()))
 }

@@ -1,5 +1,6 @@
 //! Reads the past of a source from its journal: the changes between two checkpoints, and the snapshots that the journal
-//! keeps. A [`Span`] is such a range of changes. A [`Place`] is a checkpoint at which no source transaction is open.
+//! keeps. A [`Span`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
+//! open.
 //!
 //! [`Past`] is a [`Source`] like any other, and [`Pages`] is a [`Store`]. So a pipeline copies them to a destination as
 //! it copies a live source.
@@ -11,7 +12,7 @@
 mod base;
 mod pages;
 mod part;
-mod place;
+mod recovery_point;
 mod span_reader;
 mod tail;
 #[cfg(test)]
@@ -23,8 +24,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
 pub use self::base::{Base, base};
-pub use self::pages::{Nothing, Pages};
-pub use self::place::{Bound, Place, place};
+pub use self::pages::{EmptyStore, Pages};
+pub use self::recovery_point::{Bound, RecoveryPoint, find_point};
 use self::span_reader::SpanReader;
 pub use self::span_reader::{Survey, survey};
 use self::tail::PastTail;
@@ -39,7 +40,7 @@ use crate::source::{Fut, Source, Tail};
 pub enum Speed {
     /// As fast as the destination takes the changes.
     Max,
-    /// This many times as fast as the changes happened, by their commit times.
+    /// At this multiple of the original speed. The commit times of the changes give the original speed.
     Times(f64),
 }
 
@@ -54,10 +55,10 @@ pub struct Span {
     pub through: u64,
     /// The checkpoint at which the span begins. No transaction is open there.
     pub begin: Checkpoint,
-    /// The first frame that holds anything after `begin`, or an earlier frame.
+    /// The frame at which reading starts. No earlier frame holds a change after `begin`.
     pub frame: u64,
-    /// From this checkpoint on, the destination is consistent: each of its states existed at the source. When restoring
-    /// a snapshot, this is the snapshot's consistent point; otherwise it is `begin`.
+    /// The checkpoint at which the destination becomes consistent. From there on, each of its states once existed at
+    /// the source. For a restore, this is where the snapshot becomes consistent. Otherwise it equals `begin`.
     pub whole: Checkpoint,
     /// The checkpoint at which the span ends. No transaction is open there.
     pub end: Checkpoint,
@@ -75,14 +76,14 @@ struct Shared {
     /// Whether the destination has stored the whole span durably.
     done: watch::Sender<bool>,
     /// The last error from reading the journal.
-    wrong: Mutex<Option<(Fault, String)>>,
+    last_error: Mutex<Option<(Fault, String)>>,
 }
 
 impl Past {
     /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: Span, speed: Speed) -> Arc<Self> {
-        let (polled, done, wrong) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
-        Arc::new(Self(Arc::new(Shared { span, speed, polled, done, wrong })))
+        let (polled, done, last_error) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
+        Arc::new(Self(Arc::new(Shared { span, speed, polled, done, last_error })))
     }
 
     /// Returns a receiver that becomes true when the destination has stored the whole span durably.
@@ -91,9 +92,9 @@ impl Past {
     }
 
     /// Returns the last error from reading the journal, if there was one.
-    pub fn wrong(&self) -> Option<Error> {
-        let wrong = self.0.wrong.lock().unwrap_or_else(PoisonError::into_inner);
-        wrong.as_ref().map(|(fault, text)| Error::new(*fault, text.clone()))
+    pub fn last_error(&self) -> Option<Error> {
+        let last_error = self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        last_error.as_ref().map(|(fault, text)| Error::new(*fault, text.clone()))
     }
 }
 
@@ -105,18 +106,18 @@ impl Shared {
         }
     }
 
-    /// Remembers `error`, and returns it for the pipeline. Reports a lost position as damage, because a resync cannot
-    /// help: there is no current state to compare with.
-    fn note(&self, error: Error) -> Error {
+    /// Remembers `error`, and returns it for the pipeline. Turns PositionLost into Corrupt, so that the pipeline does
+    /// not resync. A resync compares the destination with the source's current state, and a replay has none.
+    fn record_error(&self, error: Error) -> Error {
         let fault = if error.fault() == Fault::PositionLost { Fault::Corrupt } else { error.fault() };
         let text = error.to_string();
-        *self.wrong.lock().unwrap_or_else(PoisonError::into_inner) = Some((fault, text.clone()));
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((fault, text.clone()));
         Error::new(fault, text)
     }
 }
 
 impl Source for Past {
-    crate::without!(repin, kept, keep, concern, strained);
+    crate::without!(repin, kept, keep, problem, is_near_limit);
 
     /// Until the engine asks the tail for a batch, returns [`Span::whole`], where the destination becomes consistent.
     /// After that, returns [`Span::end`]. Also names the partitions that ended before the span, because the engine may
@@ -139,8 +140,8 @@ impl Source for Past {
             let (span, from) = (self.0.span.clone(), from.tail());
             let (own, fill) = (from.clone(), pool.batch_bytes());
             let opened = tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
-            let opened = opened.map_err(|_| Error::bug("open the journal for reading: the task has panicked"))?;
-            let span_reader = opened.map_err(|error| self.0.note(error))?;
+            let opened = opened.map_err(|_| Error::bug("cannot open the journal: the task has panicked"))?;
+            let span_reader = opened.map_err(|error| self.0.record_error(error))?;
             // ORDERING: Relaxed, see `head`.
             self.0.polled.store(false, Ordering::Relaxed);
             self.0.passed(&from);

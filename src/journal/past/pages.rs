@@ -1,14 +1,14 @@
 //! Presents a snapshot in the journal as a store, which is read once from end to end.
 //!
 //! A position in this store is a frame and a row of that frame. So after a crash, reading resumes at that row.
-//! Invariant: the store never reports that the source lacks a row, because the snapshot may lack a row that the source
-//! has. So the store refuses to look up a single row.
+//! Invariant: the store refuses to look up a single row. A row that is missing in the snapshot may still exist at the
+//! source, so the answer "not found" could be wrong.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::span_reader::add_tables;
 use crate::error::{Error, Result};
-use crate::journal::reader::{Cut, Given, Reader};
+use crate::journal::reader::{Fetched, Reader};
 use crate::journal::{Disk, Keys, Snapshot};
 use crate::model::{Batch, Position, Steps, Table};
 use crate::source::Fut;
@@ -34,8 +34,8 @@ struct Inner {
 }
 
 impl Pages {
-    /// Reads a whole snapshot, to prove that it is sound before it is used, and returns it as a store. `tables` are the
-    /// tables of later changes, which the store lists too.
+    /// Checks a whole snapshot for damage, and returns it as a store. The store also lists `tables`, which are the
+    /// tables of the changes after the snapshot.
     ///
     /// # Errors
     /// Corrupt, when the snapshot is damaged; PositionLost, when it is no longer there.
@@ -103,7 +103,7 @@ fn cursor(frame: u64, row: u64) -> String {
 
 /// Returns the frame and the row that the position `at` names. Rows are counted from 1.
 fn parse_cursor(at: &Position) -> Result<(u64, u64)> {
-    let broken = || Error::corrupt("read a snapshot of the journal: the saved position in it is invalid");
+    let broken = || Error::corrupt("cannot read a snapshot of the journal: the saved position in it is invalid");
     let text = std::str::from_utf8(at.boundary().ok_or_else(broken)?).map_err(|_| broken())?;
     if text.is_empty() {
         return Ok((0, 0));
@@ -127,12 +127,13 @@ impl Walk {
         Ok(Self { reader, frame: 0, rows: 0 })
     }
 
-    /// Returns the next items of `snapshot`, and the number of the first one in its frame. Returns `None` at the end.
+    /// Returns the next rows of `snapshot`, and the number that the first of these rows has within its frame. Returns
+    /// `None` at the end.
     fn next(&mut self, snapshot: &Snapshot, fill: usize) -> Result<Option<(Batch, u64)>> {
         loop {
             let mut page = Batch::unpooled();
             match self.reader.next(&mut page, fill, snapshot.ended)? {
-                Given::Page(id) if id == snapshot.id => {
+                Fetched::Page(id) if id == snapshot.id => {
                     let frame = self.reader.sequence();
                     if frame != self.frame {
                         (self.frame, self.rows) = (frame, 0);
@@ -141,12 +142,9 @@ impl Walk {
                     self.rows += page.len() as u64;
                     return Ok(Some((page, first)));
                 }
-                Given::Run | Given::Page(_) | Given::Note(_) => {}
-                Given::End => return Ok(None),
-                Given::Torn(Cut { segment, at, .. }) => {
-                    let text = format!("read a snapshot of the journal: segment {segment} is truncated at byte {at}");
-                    return Err(Error::corrupt(text));
-                }
+                Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
+                Fetched::End => return Ok(None),
+                Fetched::Torn(cut) => return Err(cut.into_error()),
             }
         }
     }
@@ -166,7 +164,7 @@ impl Store for Pages {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             if name != ALL {
-                return Err(Error::corrupt("read a snapshot of the journal: the requested range does not exist"));
+                return Err(Error::corrupt("cannot read a snapshot of the journal: it has no such range"));
             }
             Ok(Range { name: ALL.to_owned(), table: Arc::default() })
         })
@@ -176,15 +174,15 @@ impl Store for Pages {
         let (pages, after) = (self.clone(), after.clone());
         Box::pin(async move {
             let read = tokio::task::spawn_blocking(move || pages.fill(&after, batch, fill_bytes)).await;
-            read.map_err(|_| Error::bug("read a snapshot of the journal: the reader has panicked"))?
+            read.map_err(|_| Error::bug("cannot read a snapshot of the journal: the reader has panicked"))?
         })
     }
 
     fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], _: Batch) -> Fut<'a, Batch> {
         Box::pin(async {
             Err(Error::corrupt(
-                "restore an earlier state: the key of a row changed while driftless took the snapshot, so the rest of \
-                 that row is unknown; choose a time for which there is another snapshot",
+                "cannot restore an earlier state: the key of a row changed while driftless took the snapshot, so the \
+                 rest of that row is unknown; choose a time for which there is another snapshot",
             ))
         })
     }
@@ -195,9 +193,9 @@ impl Store for Pages {
 }
 
 /// An empty store, for replaying changes onto a destination that already has the earlier rows.
-pub struct Nothing;
+pub struct EmptyStore;
 
-impl Store for Nothing {
+impl Store for EmptyStore {
     crate::without!(begin, stamp, visible, frozen);
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
@@ -209,14 +207,14 @@ impl Store for Nothing {
     }
 
     fn range<'a>(&'a self, _name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Err(Error::bug("find a range of a store: the store holds nothing")) })
+        Box::pin(async { Err(Error::bug("cannot find a range of a store: the store holds nothing")) })
     }
 
     fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, _: Batch, _: usize) -> Fut<'a, Batch> {
-        Box::pin(async { Err(Error::bug("scan a store: the store holds nothing")) })
+        Box::pin(async { Err(Error::bug("cannot scan a store: the store holds nothing")) })
     }
 
     fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], _: Batch) -> Fut<'a, Batch> {
-        Box::pin(async { Err(Error::bug("look up a row: the store holds nothing")) })
+        Box::pin(async { Err(Error::bug("cannot look up a row: the store holds nothing")) })
     }
 }

@@ -23,12 +23,12 @@ fn between(batch: &Batch, rows: Range<usize>, marks: Range<usize>, base: Positio
     part
 }
 
-/// Returns everything in `batch` up to mark number `marks`, which is at least 1.
+/// Returns the front of `batch`, up to and including its first `marks` marks. `marks` must be at least 1.
 pub(super) fn front(batch: &Batch, marks: usize) -> Batch {
     between(batch, 0..batch.marks()[marks - 1].changes, 0..marks, batch.base().clone())
 }
 
-/// Returns everything in `batch` after mark number `marks`, or `None` if nothing follows that mark or `marks` is 0.
+/// Returns the rest of `batch` after its first `marks` marks. Returns `None` if there is no rest, or if `marks` is 0.
 pub(super) fn after(batch: &Batch, marks: usize) -> Option<Batch> {
     let last = &batch.marks()[marks.checked_sub(1)?];
     if last.upto == Position::End || (last.changes == batch.len() && marks == batch.marks().len()) {
@@ -45,8 +45,8 @@ pub(super) fn empty_at_base(batch: &Batch) -> Batch {
     part
 }
 
-/// Returns the position before the source transaction in which `position` lies, or `position` itself if it lies in
-/// none.
+/// If `position` is inside a source transaction, returns the position before that transaction. Otherwise returns
+/// `position`.
 pub(super) fn closed(position: &Position) -> Position {
     match position {
         Position::At { at, ordinal: 1.. } if at.is_empty() => Position::Start,

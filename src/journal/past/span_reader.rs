@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Span, instant, part};
 use crate::error::{Error, Fault, Result};
-use crate::journal::reader::{Given, Reader};
+use crate::journal::reader::{Fetched, Reader};
 use crate::journal::records::{self, Note};
 use crate::journal::segment::segments;
 use crate::model::{Batch, Checkpoint, Micros, Table};
@@ -23,7 +23,7 @@ pub(super) struct SpanReader {
     from: Checkpoint,
     end: Checkpoint,
     /// The position up to which each partition was returned; at first, where reading begins.
-    given: Checkpoint,
+    delivered: Checkpoint,
 }
 
 impl SpanReader {
@@ -36,12 +36,12 @@ impl SpanReader {
         // occur on both sides of a gap.
         let all = segments(&*span.disk)?;
         let Some(first) = all.iter().rev().find(|first| **first <= span.frame) else {
-            return Err(Error::position_lost(format!("read the journal from {from}: it begins later")));
+            return Err(Error::position_lost(format!("cannot read the journal from {from}: the journal begins later")));
         };
         let mut reader = Reader::at_segment(Arc::clone(&span.disk), span.keys.clone(), *first);
         reader.from = Some(from.clone());
-        let (through, end, given) = (span.through, span.end.clone(), from.clone());
-        Ok(Self { reader, through, fill, from, end, given })
+        let (through, end, delivered) = (span.through, span.end.clone(), from.clone());
+        Ok(Self { reader, through, fill, from, end, delivered })
     }
 
     /// Returns the first frame that is needed to read the remaining changes, or an earlier one.
@@ -54,20 +54,20 @@ impl SpanReader {
     /// # Errors
     /// PositionLost at a gap, Corrupt at damage.
     pub(super) fn next(&mut self) -> Result<Option<Batch>> {
-        while !self.given.covers(&self.end) {
+        while !self.delivered.covers(&self.end) {
             let mut batch = Batch::unpooled();
             match self.reader.next(&mut batch, self.fill, self.through)? {
-                Given::Run => {
+                Fetched::Run => {
                     if let Some(part) = self.within(batch) {
-                        self.given.advance(&part.partition, &records::reached(&part));
+                        self.delivered.advance(&part.partition, &records::reached(&part));
                         return Ok(Some(part));
                     }
                 }
-                Given::Note(Note::Gap { at, why, lost }) => self.refuse_gap(at, &why, &lost)?,
-                Given::Note(_) | Given::Page(_) => {}
-                Given::End | Given::Torn(_) => {
-                    let (given, end) = (&self.given, &self.end);
-                    return Err(Error::corrupt(format!("read the journal up to {end}: it ends at {given}")));
+                Fetched::Note(Note::Gap { at, why, lost }) => self.refuse_gap(at, &why, &lost)?,
+                Fetched::Note(_) | Fetched::Page(_) => {}
+                Fetched::End | Fetched::Torn(_) => {
+                    let text = format!("cannot read the journal up to {}: it ends at {}", self.end, self.delivered);
+                    return Err(Error::corrupt(text));
                 }
             }
         }
@@ -87,28 +87,28 @@ impl SpanReader {
                 return None;
             }
         }
-        // A partition that `end` does not name has ended earlier, so all of its changes count.
+        // If `end` does not name the partition, the partition ended earlier. Then return all of its changes.
         if !self.end.names(&partition) || records::reached(&batch) <= *self.end.get(&partition) {
             return Some(batch);
         }
         let end = self.end.get(&partition);
         match batch.marks().partition_point(|mark| mark.upto <= *end) {
             // The batch begins at `end`, so only the position of its partition is needed.
-            0 => (!self.given.names(&partition) && batch.base() == end).then(|| part::empty_at_base(&batch)),
+            0 => (!self.delivered.names(&partition) && batch.base() == end).then(|| part::empty_at_base(&batch)),
             marks => Some(part::front(&batch, marks)),
         }
     }
 
     fn refuse_gap(&self, at: Micros, why: &str, lost: &Checkpoint) -> Result<()> {
-        let is_behind = |partition| self.end.names(partition) && self.given.get(partition) >= self.end.get(partition);
-        if lost.iter().all(|(partition, _)| is_behind(partition)) { Ok(()) } else { Err(gap(at, why)) }
+        let is_done = |p| self.end.names(p) && self.delivered.get(p) >= self.end.get(p);
+        if lost.iter().all(|(partition, _)| is_done(partition)) { Ok(()) } else { Err(gap(at, why)) }
     }
 }
 
 fn gap(at: Micros, why: &str) -> Error {
     Error::position_lost(format!(
-        "read the journal across {}: changes are missing there ({why}); driftless can read up to this gap, or \
-         after it, but not across it",
+        "cannot read the journal across the gap at {}: changes are missing there ({why}); choose a range that ends \
+         before the gap or begins after it",
         instant(at)
     ))
 }
@@ -120,9 +120,9 @@ fn gap_after(span: &Span) -> Result<Option<Error>> {
         let Ok(mut reader) = reader else { continue };
         loop {
             match reader.next(&mut Batch::unpooled(), FILL, span.through)? {
-                Given::Note(Note::Gap { at, why, lost }) if lost.names(partition) => return Ok(Some(gap(at, &why))),
-                Given::Run | Given::Page(_) | Given::Note(_) => {}
-                Given::End | Given::Torn(_) => break,
+                Fetched::Note(Note::Gap { at, why, lost }) if lost.names(partition) => return Ok(Some(gap(at, &why))),
+                Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
+                Fetched::End | Fetched::Torn(_) => break,
             }
         }
     }
@@ -170,8 +170,8 @@ fn read(span: &Span) -> Result<Survey> {
     Ok(found)
 }
 
-/// Adds `tables` to the list `known`, which holds each name once. Leaves out items that only accompany changes, such as
-/// values of sequences, because they have no table of their own.
+/// Adds `tables` to the list `known`, which holds each name once. Leaves out pseudo-tables, which present other data as
+/// rows, such as the values of sequences.
 pub(super) fn add_tables(known: &mut Vec<Arc<Table>>, tables: &[Arc<Table>]) {
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
         match known.iter_mut().find(|known| known.name == table.name) {

@@ -2,8 +2,8 @@
 //! relative to their commit times.
 //!
 //! The tail pauses twice. At the consistent point, [`super::Span::whole`], it waits until the destination has durably
-//! stored all earlier changes. The reason: only before that point may a change refer to a row that the destination
-//! lacks. At the end of the span, the tail waits until the caller stops the pipeline.
+//! stored all earlier changes. The reason: an earlier change may refer to a row that the destination lacks, but a later
+//! change must not. At the end of the span, the tail waits until the caller stops the pipeline.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,7 @@ const GRAIN: Duration = Duration::from_millis(5);
 /// A task that reads the next batch on another thread. It returns the reader together with the batch.
 type Reading = JoinHandle<(Box<SpanReader>, Result<Option<Batch>>)>;
 
-/// The tail of a [`super::Past`]. The beginning of this file says when it waits.
+/// The tail that replays a span of the journal for a [`super::Past`].
 pub(super) struct PastTail {
     shared: Arc<Shared>,
     pool: Pool,
@@ -34,7 +34,7 @@ pub(super) struct PastTail {
     /// The changes that were read and are not returned yet.
     next: Option<Batch>,
     /// The checkpoint up to which this tail has returned changes.
-    given: Checkpoint,
+    delivered: Checkpoint,
     /// The checkpoint up to which the destination has durably stored changes.
     durable: Checkpoint,
     clock: Option<Clock>,
@@ -58,8 +58,8 @@ impl Clock {
 
 impl PastTail {
     pub(super) fn new(shared: Arc<Shared>, span_reader: SpanReader, pool: &Pool, from: Checkpoint) -> Self {
-        let (pool, span_reader) = (pool.clone(), Some(Box::new(span_reader)));
-        Self { shared, pool, span_reader, reading: None, next: None, durable: from.clone(), given: from, clock: None }
+        let (pool, span_reader, durable) = (pool.clone(), Some(Box::new(span_reader)), from.clone());
+        Self { shared, pool, span_reader, reading: None, next: None, durable, delivered: from, clock: None }
     }
 
     /// Returns the next batch once it is due. Cancel-safe: if a caller drops this future, the next call returns what
@@ -69,7 +69,7 @@ impl PastTail {
         self.shared.polled.store(true, Ordering::Relaxed);
         loop {
             let whole = &self.shared.span.whole;
-            if self.given.covers(whole) && !self.durable.covers(whole) {
+            if self.delivered.covers(whole) && !self.durable.covers(whole) {
                 // Wait until the destination has stored everything. To report that, the caller drops this future and
                 // calls `release`.
                 return std::future::pending().await;
@@ -77,13 +77,13 @@ impl PastTail {
             if self.next.is_none() {
                 self.read().await?;
             }
-            self.pace().await;
+            self.wait_until_due().await;
             let mut batch = self.pool.take().await;
             let Some(next) = self.next.take() else { continue };
             let (now, later) = self.cut(next);
             self.next = later;
             batch.copy_from(&now);
-            self.given.advance(&batch.partition, batch.upto());
+            self.delivered.advance(&batch.partition, batch.upto());
             return Ok(batch);
         }
     }
@@ -91,7 +91,7 @@ impl PastTail {
     /// Reads the next changes, on a thread where waiting for the disk blocks no other task.
     async fn read(&mut self) -> Result<()> {
         if self.reading.is_none() {
-            let gone = || Error::bug("read the journal: an earlier read failed");
+            let gone = || Error::bug("cannot read the journal: an earlier read failed");
             let mut span_reader = self.span_reader.take().ok_or_else(gone)?;
             self.reading = Some(tokio::task::spawn_blocking(move || {
                 let piece = span_reader.next();
@@ -101,8 +101,8 @@ impl PastTail {
         let Some(reading) = self.reading.as_mut() else { return Ok(()) };
         let ended = reading.await;
         self.reading = None;
-        let (span_reader, piece) = ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
-        self.next = piece.map_err(|error| self.shared.note(error))?;
+        let (span_reader, piece) = ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
+        self.next = piece.map_err(|error| self.shared.record_error(error))?;
         self.span_reader = Some(span_reader);
         if self.next.is_none() {
             // This is the end: wait until the caller stops the pipeline.
@@ -112,7 +112,7 @@ impl PastTail {
     }
 
     /// Waits until the first transaction in `next` is due.
-    async fn pace(&mut self) {
+    async fn wait_until_due(&mut self) {
         let (Speed::Times(times), Some(next)) = (self.shared.speed, &self.next) else { return };
         let Some(at) = time_of(next, 0) else { return };
         let clock = *self.clock.get_or_insert_with(|| Clock { then: at, now: Instant::now(), times });
@@ -127,7 +127,7 @@ impl PastTail {
     fn cut(&self, batch: Batch) -> (Batch, Option<Batch>) {
         let whole = &self.shared.span.whole;
         let mut marks = batch.marks().len();
-        if whole.names(&batch.partition) && self.given.get(&batch.partition) < whole.get(&batch.partition) {
+        if whole.names(&batch.partition) && self.delivered.get(&batch.partition) < whole.get(&batch.partition) {
             let at = whole.get(&batch.partition);
             marks = marks.min(batch.marks().partition_point(|mark| mark.upto < *at) + 1);
         }
@@ -143,8 +143,9 @@ impl PastTail {
     }
 }
 
-/// Returns when the transaction that ends with the mark at index `mark` was committed. If there is no such mark, this
-/// is the transaction after the last mark. Returns `None` if the transaction has no changes, or if the time is unknown.
+/// Returns the commit time of a transaction in `batch`. `mark` is the index of the mark that ends the transaction; an
+/// index past the last mark selects the changes after that mark. Returns `None` if the transaction has no changes, or
+/// if the time is unknown.
 fn time_of(batch: &Batch, mark: usize) -> Option<Micros> {
     let begin = mark.checked_sub(1).map_or(0, |before| batch.marks()[before].changes);
     let end = batch.marks().get(mark).map_or(batch.len(), |mark| mark.changes);

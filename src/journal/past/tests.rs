@@ -50,13 +50,13 @@ fn at(position: Position) -> Checkpoint {
     [(partition(), position)].into_iter().collect()
 }
 
-fn find(faulty: &Faulty, bound: &Bound) -> Place {
-    place(&disk(faulty), &keys(None), bound, ALL).unwrap()
+fn find(faulty: &Faulty, bound: &Bound) -> RecoveryPoint {
+    find_point(&disk(faulty), &keys(None), bound, ALL).unwrap()
 }
 
 fn span(faulty: &Faulty, begin: Checkpoint, end: Checkpoint) -> Span {
     let bound = begin.iter().next().map(|(partition, position)| Bound::Position(partition.clone(), position.clone()));
-    let found = bound.and_then(|bound| place(&disk(faulty), &keys(None), &bound, ALL).ok());
+    let found = bound.and_then(|bound| find_point(&disk(faulty), &keys(None), &bound, ALL).ok());
     let frame = found.map_or(1, |found| found.frame);
     Span { disk: disk(faulty), keys: keys(None), through: ALL, whole: begin.clone(), begin, frame, end }
 }
@@ -88,7 +88,7 @@ proptest! {
         let (begin, end) = (find(&faulty, &Bound::Time(from)), find(&faulty, &Bound::Time(until)));
         prop_assert_eq!(&begin.at, &at(spot(before(from))));
         prop_assert_eq!(&end.at, &at(spot(before(until))));
-        prop_assert_eq!(end.goes_on, (before(until) as usize) < all.len());
+        prop_assert_eq!(end.has_more, (before(until) as usize) < all.len());
         // The latest commit time is known even at the beginning of a segment.
         let any = all[..before(until) as usize].iter().any(|(_, changes)| *changes > 0);
         prop_assert!(!any || end.latest > 0);
@@ -127,7 +127,7 @@ fn end_is_the_last_transaction_boundary() {
     append(&writer, &open_one);
     for bound in [Bound::End, Bound::Time(9)] {
         let found = find(&faulty, &bound);
-        assert_eq!((found.at, found.goes_on), (at(spot(3)), false), "{bound:?}");
+        assert_eq!((found.at, found.has_more), (at(spot(3)), false), "{bound:?}");
     }
     drop(writer);
     // A new writer changes nothing until it writes.
@@ -139,7 +139,7 @@ fn end_is_the_last_transaction_boundary() {
 fn time_is_refused_if_changes_have_no_times() {
     let faulty = Faulty::default();
     write(&open(&faulty, options(400, None)), 0, &[(5, 1), (0, 1)], 1);
-    let refused = place(&disk(&faulty), &keys(None), &Bound::Time(6), ALL).unwrap_err();
+    let refused = find_point(&disk(&faulty), &keys(None), &Bound::Time(6), ALL).unwrap_err();
     assert_eq!(refused.fault(), Fault::Config, "{refused}");
 }
 
@@ -210,7 +210,7 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
     assert_eq!(find(&faulty, &Bound::Time(10)).at, there(0));
     assert_eq!(find(&faulty, &Bound::Time(12)).at, there(2));
     for time in [3, 9] {
-        let refused = place(&disk(&faulty), &keys(None), &Bound::Time(time), ALL).unwrap_err();
+        let refused = find_point(&disk(&faulty), &keys(None), &Bound::Time(time), ALL).unwrap_err();
         assert_eq!(refused.fault(), Fault::Config);
         assert!(refused.to_string().contains("captured nothing between"), "{refused}");
     }
@@ -226,7 +226,7 @@ fn replay_does_not_join_two_histories_of_a_source() {
         let error = survey(&Span { begin: at(spot(begin)), ..before.clone() }).unwrap_err();
         assert_eq!(error.fault(), Fault::PositionLost);
     }
-    let behind = place(&disk(&faulty), &keys(None), &Bound::Time(2), ALL).unwrap();
+    let behind = find_point(&disk(&faulty), &keys(None), &Bound::Time(2), ALL).unwrap();
     assert_eq!(behind.at, at(spot(5)));
     assert_eq!(survey(&Span { frame: behind.frame, begin: behind.at, ..before }).unwrap().changes, 10);
 }

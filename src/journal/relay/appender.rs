@@ -32,10 +32,10 @@ const FULL_PAUSE: Duration = Duration::from_secs(1);
 /// longer than needed.
 pub(super) const TIDY_EVERY: Duration = if cfg!(test) { Duration::from_millis(200) } else { Duration::from_secs(5) };
 
-/// LIMIT: a snapshot leaves `max_bytes` / `SPARE` bytes for the changes that arrive while it is taken.
+/// LIMIT: a snapshot must leave `max_bytes / SPARE` bytes free, for the changes that arrive while it is taken.
 const SPARE: u64 = 8;
-/// LIMIT: after this many bytes of pages, a snapshot checks again whether there is room. This is little compared with
-/// the smallest `max_bytes`.
+/// LIMIT: the appender checks for room each time it has written this many bytes of a snapshot. The value is far below
+/// the smallest allowed `max_bytes`.
 const ROOM_EVERY: u64 = 4 << 20;
 
 /// LIMIT: writing this many bytes takes longer than waking another thread. So the appender hands such a write to the
@@ -63,7 +63,7 @@ pub(super) enum Step {
     End(u64, Checkpoint, bool),
 }
 
-/// The batches and steps that share one fsync.
+/// The batches and snapshot steps that share one fsync.
 #[derive(Default)]
 pub(super) struct Round {
     /// The number of the newest batch in this round or an earlier one.
@@ -116,14 +116,14 @@ fn describe(held: &Held) -> String {
     }
 }
 
-/// Returns whether a snapshot that has taken `taken` bytes may take `more`, if the disk has `free` bytes. A snapshot
-/// must leave more space free than it takes.
+/// Returns whether a snapshot of `taken` bytes may grow by `more` bytes on a disk with `free` bytes left. Afterwards,
+/// the free space must still be larger than the snapshot.
 fn leaves_as_much(free: u64, taken: u64, more: u64) -> bool {
     free.saturating_sub(more) > taken.saturating_add(more)
 }
 
 /// Turns the error of a full disk into `None`.
-fn pass_full<T>(result: Result<T>) -> Result<Option<T>> {
+fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.fault() == Fault::Transient => Ok(None),
         result => result.map(Some),
@@ -207,7 +207,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Closes the current round, which is then written next.
+    /// Closes the round that is being filled, and makes it the next one to be written.
     fn begin(&mut self) {
         let mut round = std::mem::take(&mut self.round);
         self.round.last = round.last;
@@ -218,7 +218,7 @@ impl Appender {
     /// Handles the result of a write. If the disk is full, waits for room.
     fn write_ended(&mut self, ended: Result<()>) -> Result<()> {
         match ended {
-            Ok(()) => self.hub.paused(None),
+            Ok(()) => self.hub.set_paused(None),
             Err(error) => self.wait_for_room(error)?,
         }
         self.settle();
@@ -236,12 +236,12 @@ impl Appender {
         }
     }
 
-    /// Saves what destinations need, applies retention, and forgets ended partitions. Returns whether a segment was
-    /// removed. A full disk is no error here. `full` is as in [`Appender::retain`].
+    /// Saves which frames the destinations need, applies retention, and forgets ended partitions. Returns whether a
+    /// segment was removed. Does not fail on a full disk. [`Appender::retain`] explains `full`.
     fn tidy(&mut self, full: Option<Eviction>) -> Result<bool> {
         let now = (self.now)();
         self.tidied = Instant::now();
-        let Some(done) = pass_full(self.retain(now, full))? else { return Ok(false) };
+        let Some(done) = unless_full(self.retain(now, full))? else { return Ok(false) };
         self.report(&done);
         gauge!(names::JOURNAL_BYTES, "journal" => self.name.clone()).set(done.bytes as f64);
         if self.hub.snapshot().is_some_and(|snapshot| snapshot.began < done.oldest) {
@@ -252,16 +252,16 @@ impl Appender {
         Ok(done.removed > 0)
     }
 
-    /// Saves what each destination still needs, and removes unneeded segments that exceed the limits. If the disk is
-    /// full, `full` is set, and the oldest segment may go at any age. `full` says which snapshots and readers may lose
-    /// segments that they need.
+    /// Saves what each destination still needs, and removes unneeded segments that exceed the limits. The caller sets
+    /// `full` if the disk is full. Then the oldest segment may be removed even if it is within the limits. The value of
+    /// `full` says whether it may be removed although a snapshot or a reader needs it.
     fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
         let _alone = lock(&self.cursor_lock);
         let needs = self.hub.needs();
         for (name, sequence) in &needs {
             // If this position cannot be saved, the journal keeps more than necessary, which does no harm. If the disk
             // has failed, the next write of a frame reports it.
-            if let Err(error) = self.note(name, *sequence, now)
+            if let Err(error) = self.save_cursor(name, *sequence, now)
                 && error.fault() != Fault::Transient
             {
                 tracing::warn!(
@@ -288,13 +288,13 @@ impl Appender {
         if done.removed > 0 {
             tracing::warn!(
                 bytes = done.freed,
-                "the journal's disk is full: removed changes younger than `retain` that no destination needs"
+                "the journal's disk is full: removed changes younger than `retain`; no destination needs them"
             );
         }
         Ok(done)
     }
 
-    fn note(&self, name: &str, sequence: u64, moved: Micros) -> Result<()> {
+    fn save_cursor(&self, name: &str, sequence: u64, moved: Micros) -> Result<()> {
         if Cursor::of(&*self.disk, name)?.is_some_and(|known| known.sequence >= sequence) {
             return Ok(());
         }
@@ -303,13 +303,13 @@ impl Appender {
 
     /// Forgets each ended partition that the source no longer lists and no remaining frame mentions.
     fn forget(&mut self, now: Micros) -> Result<()> {
-        let over = self.hub.unnamed();
-        if over.is_empty() {
+        let unlisted = self.hub.unlisted();
+        if unlisted.is_empty() {
             return Ok(());
         }
         // Ignore damage here: readers report it when they get there.
-        let gone = self.writer.ended_before_oldest_frame(over).unwrap_or_default();
-        if !gone.is_empty() && pass_full(self.writer.forget(&gone, now))?.is_some() {
+        let gone = self.writer.ended_before_oldest_frame(unlisted).unwrap_or_default();
+        if !gone.is_empty() && unless_full(self.writer.forget(&gone, now))?.is_some() {
             self.round.any = true;
         }
         Ok(())
@@ -322,7 +322,7 @@ impl Appender {
             tracing::warn!(
                 by = %describe(held),
                 bytes = done.bytes,
-                "the journal exceeds its limits, because the stream or snapshot in `by` still needs its oldest part"
+                "the journal exceeds its limits, because a stream or snapshot (see `by`) still needs its oldest data"
             );
         }
         self.reported.clone_from(&done.held);
@@ -335,8 +335,8 @@ impl Appender {
                 ),
                 Holder::Snapshot(_) => tracing::error!(
                     by = %describe(outrun),
-                    "the journal reached `max_bytes`, or its disk is full, and removed a snapshot; you can no longer \
-                     restore every moment within `retain`"
+                    "removed a snapshot, because the journal reached `max_bytes` or its disk is full; you can no \
+                     longer restore every moment within `retain`"
                 ),
             }
         }
@@ -348,16 +348,13 @@ impl Appender {
         gauge!(names::JOURNAL_SNAPSHOT, "journal" => self.name.clone()).set(ended);
     }
 
-    /// Writes a step of a snapshot. If the write buffer is full, flushes it first. The inner error is for the sender of
-    /// the step; the outer one ends the appender.
+    /// Writes a step of a snapshot. If the write buffer is full, flushes it first. In the nested result, the inner
+    /// error fails only this step, and the outer error ends the appender.
     fn step(&mut self, step: &Step) -> Result<Result<u64>> {
-        Ok(match self.try_step(step) {
-            Err(error) if error.fault() == Fault::Transient => {
-                self.flush()?;
-                self.try_step(step)
-            }
-            done => done,
-        })
+        match self.try_step(step) {
+            Err(error) if error.fault() == Fault::Transient => self.flush().map(|()| self.try_step(step)),
+            done => Ok(done),
+        }
     }
 
     fn try_step(&mut self, step: &Step) -> Result<u64> {
@@ -365,12 +362,12 @@ impl Appender {
         match step {
             Step::Begin(head, bytes) => {
                 (self.snapshot_bytes, self.unchecked_bytes) = (0, 0);
-                self.room(*bytes)?;
+                self.require_room(*bytes)?;
                 self.writer.begin_snapshot(head, now)
             }
             Step::Page(snapshot, batch) => {
                 if self.unchecked_bytes >= ROOM_EVERY {
-                    self.room(0)?;
+                    self.require_room(0)?;
                     self.unchecked_bytes = 0;
                 }
                 self.writer.append_page(*snapshot, batch, now)?;
@@ -389,21 +386,21 @@ impl Appender {
         }
     }
 
-    /// Fails if a snapshot may not take `bytes` more. A snapshot must not displace what a destination needs, nor the
-    /// previous snapshot, nor take the rest of the disk from new changes.
-    fn room(&self, bytes: u64) -> Result<()> {
+    /// Checks that there is room for `bytes` more bytes of a snapshot. A snapshot must not displace the previous
+    /// snapshot, or frames that a destination needs. It must also leave disk space for new changes.
+    fn require_room(&self, bytes: u64) -> Result<()> {
         let limit = self.retention.bytes;
         if self.writer.room(&self.retention)?.saturating_sub(limit / SPARE) <= bytes {
             return Err(Error::config(format!(
-                "take a snapshot: the journal may take {} MiB, and the parts that it must keep leave no room for a \
-                 snapshot; set a larger `max_bytes`",
+                "cannot take a snapshot: the journal is limited to {} MiB, and the data that it must keep leaves no \
+                 room for a snapshot; set a larger `max_bytes`",
                 limit >> 20
             )));
         }
         match self.disk.free() {
             Some(free) if !leaves_as_much(free, self.snapshot_bytes, bytes) => Err(Error::config(format!(
-                "take a snapshot: the journal's disk has {} MiB free, and a snapshot may take at most half of the free \
-                 space; make room there, or set `snapshot_every: never`",
+                "cannot take a snapshot: the journal's disk has {} MiB free, and a snapshot may take at most half of \
+                 the free space; make room there, or set `snapshot_every: never`",
                 free >> 20
             ))),
             _ => Ok(()),
@@ -412,11 +409,11 @@ impl Appender {
 
     /// Appends `batch` to the journal. If the write buffer is full, flushes it first.
     fn append(&mut self, batch: &Batch) -> Result<()> {
-        if !self.hub.has_moved() && batch.rows().any(|row| row.op == Op::Patch && row.from.is_some()) {
-            self.hub.moved();
+        if !self.hub.moved.get() && batch.rows().any(|row| row.op == Op::Patch && row.from.is_some()) {
+            self.hub.moved.set(true);
         }
-        if !self.hub.has_cleared() && batch.rows().any(|row| row.op == Op::Clear) {
-            self.hub.cleared();
+        if !self.hub.cleared.get() && batch.rows().any(|row| row.op == Op::Clear) {
+            self.hub.cleared.set(true);
         }
         loop {
             match self.writer.append(batch, (self.now)()) {
@@ -453,7 +450,7 @@ impl Appender {
             let free = self.disk.free();
             let any = self.make_room()?;
             if !any {
-                self.hub.paused(Some(&error));
+                self.hub.set_paused(Some(&error));
             }
             // Wait if nothing was freed. Room may come from a destination that advances, or from a program that closes
             // a deleted file.
@@ -462,7 +459,7 @@ impl Appender {
             }
             match self.writer.commit() {
                 Ok(_) => {
-                    self.hub.paused(None);
+                    self.hub.set_paused(None);
                     return Ok(());
                 }
                 Err(again) => error = again,

@@ -1,9 +1,9 @@
 //! Decides where a capture begins.
 //!
 //! A capture reads the source into the journal. It begins where the journal ends, if the source still has what follows.
-//! If not, the journal gets a gap, and the capture begins at the checkpoint or the new pin of the requesting stream.
-//! Without such a stream, it begins as early as the source can, because absent destinations may need all of these
-//! changes.
+//! If not, the journal records a gap. The capture then begins where the stream that requested it needs to start: at
+//! that stream's checkpoint, or at a new pin. If no stream requested it, the capture begins as early as the source
+//! allows, because destinations that connect later may need all of these changes.
 
 use super::hub::copy_of;
 use super::{Relay, Running, blocking};
@@ -12,11 +12,11 @@ use crate::journal::Writer;
 use crate::model::{Batch, Checkpoint, PartitionId, Position, Steps};
 use crate::source::{Fut, Tail};
 
-/// The consumer for which a capture begins.
+/// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
 pub(super) enum Requester<'a> {
-    /// A destination that reads the journal now: the name of its stream, and its checkpoint. The destination gets what
-    /// the journal holds even while the source does not answer.
+    /// A destination that reads the journal now: the name of its stream, and its checkpoint. Even if the source does
+    /// not answer, the destination can read the journal.
     Follower(&'a str, &'a Checkpoint),
     /// A destination that does not read the journal now: the name of its stream, and its checkpoint. The journal stores
     /// changes for it.
@@ -47,8 +47,8 @@ impl Relay {
             // Fail if the source's history was replaced since this checkpoint, because the code below relies on it.
             self.check_history(sink).await?;
         }
-        // Whether the journal has lost its end. If so, the source's history was not replaced, and checkpoints stay
-        // valid.
+        // Whether the journal ends before the destination's checkpoint. Then only the journal has lost data: the
+        // source's history was not replaced, and checkpoints stay valid.
         let is_short = !reached.is_empty() && sink.is_some_and(|(_, from)| ends_before(&reached, from));
         let mut gap = None;
         if !reached.is_empty() {
@@ -80,12 +80,12 @@ impl Relay {
             },
         };
         if let Some(why) = gap {
-            tracing::error!(why, "a gap in the journal: driftless cannot continue where the journal ended");
+            tracing::error!(why, "recording a gap in the journal: cannot continue where the journal ended");
             if !is_short {
                 self.invalidate_readers(sink).await?;
             }
             let partitions: Vec<PartitionId> = reached.iter().map(|(partition, _)| partition.clone()).collect();
-            writer.gap(&partitions, &why, (self.wanted.now)())?;
+            writer.gap(&partitions, &why, (self.settings.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
             snapshot = None;
         }
@@ -99,7 +99,7 @@ impl Relay {
         Ok((pin, tail))
     }
 
-    /// Opens the stream at the position from which the source keeps its history for driftless. Returns `None` if the
+    /// Opens the source's stream at the start of the history that the source keeps for driftless. Returns `None` if the
     /// source keeps none, or cannot continue from there.
     async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn Tail>)>> {
         let Some(kept) = self.source.kept().await? else { return Ok(None) };
@@ -112,7 +112,7 @@ impl Relay {
     /// Writes the position of each partition in `from` into the journal. So a reader knows these positions even before
     /// the first change.
     async fn write_positions(&self, writer: &Writer, from: Checkpoint) -> Result<()> {
-        let (writer, now) = (writer.clone(), (self.wanted.now)());
+        let (writer, now) = (writer.clone(), (self.settings.now)());
         blocking("begin the journal", move || {
             for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
                 let mut batch = Batch::unpooled();
@@ -145,8 +145,8 @@ impl Tail for FailedTail {
 }
 
 /// Returns whether the journal's end, `reached`, is before `sink`, the checkpoint of a destination. This happens only
-/// if the journal has lost its end. Compares the partitions that both name, because each may have forgotten others. If
-/// they share none, `reached` must cover `sink`.
+/// if the journal has lost its newest frames. Compares only the partitions that are in both checkpoints, because either
+/// one may have forgotten ended partitions. If they share no partition, returns true unless `reached` covers `sink`.
 fn ends_before(reached: &Checkpoint, sink: &Checkpoint) -> bool {
     match reached.iter().any(|(partition, _)| sink.names(partition)) {
         true => reached.iter().any(|(partition, at)| sink.get(partition) > at),

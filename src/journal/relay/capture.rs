@@ -14,9 +14,9 @@ use crate::source::{Fut, Source, Tail};
 /// LIMIT: how often the capture checks whether the source's retained history has reached half of its size limit.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// LIMIT: every this many periods of [`LOOK_EVERY`], the capture asks which ended partitions the source still lists.
-/// The journal can forget the others.
-const NAMES_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
+/// LIMIT: how often the capture asks which ended partitions the source still lists, in periods of [`LOOK_EVERY`]. The
+/// journal can forget those that are no longer listed.
+const HEAD_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
 
 /// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower
 /// gets the error.
@@ -27,10 +27,10 @@ pub(super) async fn run(source: Arc<dyn Source>, tail: Box<dyn Tail>, hub: Arc<H
 }
 
 /// A running request for the source's head, with the partitions that had ended before the request.
-type Naming<'s> = (Vec<PartitionId>, Fut<'s, Checkpoint>);
+type HeadRequest<'s> = (Vec<PartitionId>, Fut<'s, Checkpoint>);
 
-async fn named(naming: &mut Option<Naming<'_>>) -> Result<Checkpoint> {
-    match naming {
+async fn await_head(head_request: &mut Option<HeadRequest<'_>>) -> Result<Checkpoint> {
+    match head_request {
         Some((_, head)) => head.await,
         None => std::future::pending().await,
     }
@@ -40,36 +40,36 @@ async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, request
     let mut releases = hub.releases();
     let mut look = tokio::time::interval(LOOK_EVERY);
     releases.mark_changed();
-    let (mut naming, mut looks): (Option<Naming<'_>>, u32) = (None, 0);
+    let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
     loop {
         tokio::select! {
             biased;
             changed = releases.changed() => {
-                changed.map_err(|_| Error::bug("read the source into the journal: its shared state was dropped"))?;
+                changed.map_err(|_| Error::bug("cannot capture the source: the shared state was dropped"))?;
                 let upto = releases.borrow_and_update().clone();
                 tail.release(&upto).await?;
             }
             _ = look.tick() => {
-                hub.strained(source.strained());
+                hub.set_near_limit(source.is_near_limit());
                 if hub.has_ended() {
                     return Ok(());
                 }
                 looks += 1;
-                if naming.is_none() && looks.is_multiple_of(NAMES_EVERY) {
-                    let ended = hub.ends();
-                    naming = (!ended.is_empty()).then(|| (ended, source.head()));
+                if head_request.is_none() && looks.is_multiple_of(HEAD_EVERY) {
+                    let ended = hub.listed_ends();
+                    head_request = (!ended.is_empty()).then(|| (ended, source.head()));
                 }
             }
-            head = named(&mut naming) => {
+            head = await_head(&mut head_request) => {
                 // Ignore an error: if the source does not answer, its tail reports that.
-                if let (Some((ended, _)), Ok(head)) = (naming.take(), head) {
+                if let (Some((ended, _)), Ok(head)) = (head_request.take(), head) {
                     hub.note_unlisted(&head, ended);
                 }
             }
             batch = tail.next() => {
                 let batch = Arc::new(batch?);
                 let number = hub.push(Arc::clone(&batch));
-                let gone = |_| Error::transient("read the source into the journal: the journal's writer has stopped");
+                let gone = |_| Error::transient("cannot capture the source: the journal's writer has stopped");
                 // This never blocks. The number of batches in the pool limits what the channel holds.
                 requests.send(Request::Batch(number, batch)).map_err(gone)?;
             }

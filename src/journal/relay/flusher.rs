@@ -66,9 +66,7 @@ impl Flusher {
     /// Marks the flusher as idle, and returns the `received` result of its write.
     pub(super) fn ended(&mut self, received: Result<Result<u64>, crossbeam_channel::RecvError>) -> Result<()> {
         self.busy = false;
-        received
-            .map_err(|_| Error::bug("write to the journal: the thread that writes to the disk has panicked"))?
-            .map(drop)
+        received.map_err(|_| Error::bug("cannot write to the journal: its disk thread has panicked"))?.map(drop)
     }
 
     /// Waits for the write that is under way, if there is one, and returns how it ended.

@@ -15,7 +15,7 @@ use super::ring::Slot;
 use super::{Relay, blocking};
 use crate::error::{Error, Fault, Result};
 use crate::journal::reader::ResumePoint;
-use crate::journal::{Alias, Disk, Given, Keys, Reader, aliases, records};
+use crate::journal::{Alias, Disk, Fetched, Keys, Reader, aliases, records};
 use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
@@ -26,7 +26,7 @@ enum ReadFrom {
     Memory(u64),
     /// From the journal.
     Disk(Box<CatchUp>),
-    /// No source of batches: a read of the journal is in progress, or an error has occurred.
+    /// No batch can be read now: a read of the journal is in progress, or an error has occurred.
     Nowhere,
 }
 
@@ -39,12 +39,12 @@ struct CatchUp {
 }
 
 /// A running read of one batch from the journal.
-type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Given>)>;
+type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Fetched>)>;
 
 /// A running seek to where the follower continues in the journal.
 type Opening = JoinHandle<Result<Box<CatchUp>>>;
 
-/// The tail of one destination, which shares the reader of the source with the other destinations.
+/// The tail of one destination. All followers of a relay share one capture, so the source is read only once.
 pub(super) struct Follower {
     hub: Arc<Hub>,
     news: watch::Receiver<u64>,
@@ -57,10 +57,10 @@ pub(super) struct Follower {
     /// The search that is running. If the caller drops the future of `next`, the next call waits for the same search.
     /// If each call started over, the search might never finish.
     opening: Option<Opening>,
-    /// The destination's first checkpoint, advanced by everything that this follower has returned.
-    given: Checkpoint,
-    /// Positions that the destination has and the journal lacks. The follower puts them into the batches that it
-    /// returns, in place of the journal's own positions.
+    /// The checkpoint up to which this follower has returned changes. It starts at the destination's checkpoint.
+    delivered: Checkpoint,
+    /// Positions in the destination's checkpoint that the journal lacks. In each batch that it returns, the follower
+    /// replaces the journal's equivalent position with the destination's.
     aliases: Vec<Alias>,
     /// Where the follower last switched from the journal to memory. If it falls behind again, it searches from there.
     resume_point: Option<ResumePoint>,
@@ -78,22 +78,22 @@ impl Follower {
             name: name.to_owned(),
             pool: pool.clone(),
             disk: relay.disk()?,
-            keys: relay.wanted.keys.clone(),
+            keys: relay.settings.keys.clone(),
             read_from: ReadFrom::Nowhere,
             reading: None,
             opening: None,
-            given: from.clone(),
+            delivered: from.clone(),
             aliases: Vec::new(),
             resume_point: None,
         };
         let (disk, keys, start) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
         let through = hub.durable().1;
         let found = blocking("find a position in the journal", move || aliases(&disk, &keys, &start, through)).await;
-        follower.aliases = found.map_err(lost)?;
-        let catch_up = opened(follower.fall_back().await)?;
+        follower.aliases = found.map_err(damage_as_gap)?;
+        let catch_up = opened(follower.start_seek().await)?;
         // Tell the hub before registering. Otherwise the appender could overwrite the registration with an earlier
         // position of this destination.
-        hub.sink(name, from);
+        hub.set_checkpoint(name, from);
         relay.register((name, from), Some(catch_up.reader.needs())).await?;
         follower.read_from = ReadFrom::Disk(catch_up);
         Ok(follower)
@@ -118,9 +118,9 @@ impl Follower {
                 ReadFrom::Disk(_) => {
                     // If this call is dropped while it waits for an empty batch, the follower keeps its position.
                     let batch = self.pool.take().await;
-                    self.start(batch);
+                    self.start_read(batch);
                 }
-                ReadFrom::Nowhere => return Err(Error::bug("read the journal: an earlier read failed")),
+                ReadFrom::Nowhere => return Err(Error::bug("cannot read the journal: an earlier read failed")),
             }
         }
     }
@@ -134,15 +134,16 @@ impl Follower {
                 let mut own = self.pool.take().await;
                 own.copy_from(&batch);
                 self.read_from = ReadFrom::Memory(number + 1);
-                self.note(&mut own)?;
+                self.track(&mut own)?;
                 Ok(Some(own))
             }
             Slot::Gone => {
-                self.opening = Some(self.fall_back());
+                self.opening = Some(self.start_seek());
                 Ok(None)
             }
             Slot::Coming => {
-                self.news.changed().await.map_err(|_| Error::bug("read the journal: its shared state was dropped"))?;
+                let gone = |_| Error::bug("cannot read the journal: its shared state was dropped");
+                self.news.changed().await.map_err(gone)?;
                 Ok(None)
             }
         }
@@ -150,12 +151,12 @@ impl Follower {
 
     /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
     /// other task.
-    fn start(&mut self, mut batch: Batch) {
+    fn start_read(&mut self, mut batch: Batch) {
         let ReadFrom::Disk(mut catch_up) = std::mem::replace(&mut self.read_from, ReadFrom::Nowhere) else { return };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
-            let given = catch_up.reader.next(&mut batch, fill, catch_up.through);
-            (catch_up, batch, given)
+            let fetched = catch_up.reader.next(&mut batch, fill, catch_up.through);
+            (catch_up, batch, fetched)
         }));
     }
 
@@ -165,29 +166,29 @@ impl Follower {
         let Some(reading) = self.reading.as_mut() else { return Ok(None) };
         let ended = reading.await;
         self.reading = None;
-        let (catch_up, mut batch, given) =
-            ended.map_err(|_| Error::bug("read the journal: the reader has panicked"))?;
+        let (catch_up, mut batch, fetched) =
+            ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
         // Retention may have removed a frame that this destination does not need. So search again. If the destination
         // needs the frame, the search fails.
-        if given.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
+        if fetched.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
             self.resume_point = None;
-            self.opening = Some(self.fall_back());
+            self.opening = Some(self.start_seek());
             return Ok(None);
         }
-        match given.map_err(lost)? {
-            Given::Run => {
+        match fetched.map_err(damage_as_gap)? {
+            Fetched::Run => {
                 self.hub.note_progress(catch_up.reader.reached(), catch_up.reader.needs());
                 self.read_from = ReadFrom::Disk(catch_up);
-                self.note(&mut batch)?;
+                self.track(&mut batch)?;
                 Ok(Some(batch))
             }
-            // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.note` fails at
+            // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
             // the next batch.
-            Given::Page(_) | Given::Note(_) => {
+            Fetched::Page(_) | Fetched::Note(_) => {
                 self.read_from = ReadFrom::Disk(catch_up);
                 Ok(None)
             }
-            Given::End => {
+            Fetched::End => {
                 let (last, through) = self.hub.durable();
                 self.read_from = if through > catch_up.through {
                     ReadFrom::Disk(Box::new(CatchUp { through, then: last + 1, ..*catch_up }))
@@ -197,51 +198,48 @@ impl Follower {
                 };
                 Ok(None)
             }
-            Given::Torn(cut) => Err(lost(Error::corrupt(format!(
-                "read the journal: segment {} is truncated at byte {}, before frames that were already durable",
-                cut.segment, cut.at
-            )))),
+            Fetched::Torn(cut) => Err(damage_as_gap(cut.into_error())),
         }
     }
 
     /// Fails if changes are missing before `batch`. Remembers where the batch ends.
-    fn note(&mut self, batch: &mut Batch) -> Result<()> {
+    fn track(&mut self, batch: &mut Batch) -> Result<()> {
         for (partition, old, new) in &self.aliases {
             if *partition == batch.partition {
                 batch.recount(old, new);
             }
         }
-        let (partition, given) = (&batch.partition, self.given.get(&batch.partition));
-        if batch.base() > given {
+        let (partition, delivered) = (&batch.partition, self.delivered.get(&batch.partition));
+        if batch.base() > delivered {
             self.read_from = ReadFrom::Nowhere;
             let base = batch.base();
             return Err(Error::position_lost(format!(
-                "read the journal from {partition} {given}: the changes before {base} are missing"
+                "cannot read the journal from {partition} {delivered}: the changes before {base} are missing"
             )));
         }
-        self.given.advance(partition, &records::reached(batch));
+        self.delivered.advance(partition, &records::reached(batch));
         Ok(())
     }
 
     /// Starts to search the journal for the first change that was not returned yet.
-    fn fall_back(&self) -> Opening {
+    fn start_seek(&self) -> Opening {
         let (last, through) = self.hub.durable();
-        let (disk, keys, given) = (Arc::clone(&self.disk), self.keys.clone(), self.given.clone());
+        let (disk, keys, delivered) = (Arc::clone(&self.disk), self.keys.clone(), self.delivered.clone());
         let resume_point = self.resume_point.clone();
         tokio::task::spawn_blocking(move || {
-            let reader = Reader::at_checkpoint_near(disk, keys, &given, resume_point.as_ref())?;
+            let reader = Reader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
             Ok(Box::new(CatchUp { reader, through, then: last + 1 }))
         })
     }
 }
 
 fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>> {
-    ended.map_err(|_| Error::bug("open the journal for reading: the task has panicked"))?.map_err(lost)
+    ended.map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?.map_err(damage_as_gap)
 }
 
 /// Turns damage in the journal into a lost position, as if the source had forgotten the changes. The pipeline then
 /// reports a gap and resyncs.
-fn lost(error: Error) -> Error {
+fn damage_as_gap(error: Error) -> Error {
     if error.fault() != Fault::Corrupt {
         return error;
     }
@@ -258,9 +256,9 @@ impl Tail for Follower {
     }
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
-        self.hub.sink(&self.name, upto);
-        if self.given.len() > upto.len() {
-            self.hub.prune(&mut self.given, upto);
+        self.hub.set_checkpoint(&self.name, upto);
+        if self.delivered.len() > upto.len() {
+            self.hub.prune(&mut self.delivered, upto);
         }
         Box::pin(async { Ok(()) })
     }

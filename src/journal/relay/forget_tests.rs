@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
-use super::tests::{LONG, pool, until, wanted};
+use super::tests::{LONG, pool, settings, until};
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::journal::{reached, snapshots};
@@ -64,7 +64,7 @@ fn batches(written: usize) -> Vec<(PartitionId, Position, Position, Option<usize
 }
 
 impl Source for Chain {
-    crate::without!(repin, kept, keep, concern, strained);
+    crate::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
@@ -171,7 +171,10 @@ static NOW: AtomicI64 = AtomicI64::new(1);
 fn relay(source: &Chain, disk: &Faulty) -> Arc<Relay> {
     let options = || Options { segment_bytes: 1500, segment_age: 500_000, ..Options::new("chain") };
     let now = || NOW.load(Ordering::Relaxed);
-    Relay::new(Arc::new(source.clone()), Wanted { options: Box::new(options), now, ..wanted(disk, Ack::Sink, &["a"]) })
+    Relay::new(
+        Arc::new(source.clone()),
+        RelaySettings { options: Box::new(options), now, ..settings(disk, Ack::Sink, &["a"]) },
+    )
 }
 
 /// Lets time pass and writes a change, so that the journal closes and removes segments.
@@ -197,7 +200,7 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     // The source no longer lists four partitions. The journal still has frames of them, so its own head lists them.
     source.unname(4);
     let hub = relayed.last_hub().clone().unwrap();
-    until("the journal knows which partitions the source no longer lists", || hub.unnamed().len() == 4).await;
+    until("the journal knows which partitions the source no longer lists", || hub.unlisted().len() == 4).await;
     tokio::time::sleep(2 * super::appender::TIDY_EVERY).await;
     assert_eq!(hub.reached().len(), 7, "the journal still has frames of all partitions");
     assert_eq!(journaled.head().await.unwrap().len(), 7);

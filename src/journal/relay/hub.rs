@@ -16,9 +16,25 @@ use crate::journal::Snapshot;
 use crate::model::{Batch, Checkpoint, PartitionId, Position};
 use crate::telemetry::waits::Waiting;
 
-/// Returns a copy of `error`, for another follower.
+/// Returns a copy of `error` with the same fault and text, so that several followers can fail with it.
 pub(super) fn copy_of(error: &Error) -> Error {
     Error::new(error.fault(), error.to_string())
+}
+
+/// Records whether the appender has written a change that invalidates the current snapshot.
+pub(super) struct Flag(AtomicBool);
+
+impl Flag {
+    pub(super) fn set(&self, value: bool) {
+        // ORDERING: Relaxed. After a reset, the channel through which the snapshot then begins makes the write visible.
+        // Before the snapshot reads the flag, it waits, under the hub's lock, until the change is durable.
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    pub(super) fn get(&self) -> bool {
+        // ORDERING: Relaxed, see `set`.
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The shared state of one capture.
@@ -28,10 +44,10 @@ pub(super) struct Hub {
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
     release: watch::Sender<Checkpoint>,
-    /// Whether a patch that moves a key was written since the current snapshot began. True while no snapshot is taken.
-    moves: AtomicBool,
-    /// Whether a table was emptied since the current snapshot began. True while no snapshot is taken.
-    clears: AtomicBool,
+    /// Whether a patch has changed a row's key since the current snapshot began. Always true between snapshots.
+    pub(super) moved: Flag,
+    /// Whether a table was emptied since the current snapshot began. Always true between snapshots.
+    pub(super) cleared: Flag,
 }
 
 pub(super) struct State {
@@ -44,11 +60,11 @@ pub(super) struct State {
     closed: Checkpoint,
     releases: Releases,
     /// Partitions that have ended in the journal and that the source no longer lists.
-    unnamed: Vec<PartitionId>,
+    unlisted: Vec<PartitionId>,
     index: FrameIndex,
     /// Why the capture ended.
     end: Option<Error>,
-    /// Why the journal waits for room on its disk, if it does.
+    /// The disk's error, while a full disk pauses the journal.
     paused: Option<String>,
     stopped: bool,
     /// The newest complete snapshot in the journal with no gap after it.
@@ -58,8 +74,8 @@ pub(super) struct State {
 impl State {
     /// Drops ended partitions that the journal has forgotten.
     fn forget(&mut self) {
-        let Self { reached, closed, index, unnamed, .. } = self;
-        let gone: Vec<PartitionId> = unnamed.extract_if(.., |partition| !reached.names(partition)).collect();
+        let Self { reached, closed, index, unlisted, .. } = self;
+        let gone: Vec<PartitionId> = unlisted.extract_if(.., |partition| !reached.names(partition)).collect();
         if !gone.is_empty() {
             closed.retain(|partition| !gone.contains(partition));
             index.forget(&gone);
@@ -77,15 +93,15 @@ impl Hub {
         let (ring, reached) = (Ring::new(keep), reached.clone());
         let closed =
             reached.iter().filter(|(_, at)| at.ordinal() == 0).map(|(p, at)| (p.clone(), at.clone())).collect();
-        let (end, paused, stopped, snapshot) = (None, None, false, None);
-        let unnamed = Vec::new();
-        let state = State { ring, sequence, reached, closed, releases, unnamed, index, end, paused, stopped, snapshot };
+        let (unlisted, end, paused, stopped, snapshot) = (Vec::new(), None, None, false, None);
+        let state =
+            State { ring, sequence, reached, closed, releases, unlisted, index, end, paused, stopped, snapshot };
         Arc::new(Self {
             state: Mutex::new(state),
             news: watch::Sender::new(0),
             release,
-            moves: AtomicBool::new(true),
-            clears: AtomicBool::new(true),
+            moved: Flag(AtomicBool::new(true)),
+            cleared: Flag(AtomicBool::new(true)),
         })
     }
 
@@ -105,7 +121,7 @@ impl Hub {
     }
 
     /// Notes that the journal durably holds everything up to batch `number`. The journal ends at frame `sequence`, with
-    /// its partitions at `reached`. No transaction was open at the positions `closed`.
+    /// its partitions at `reached`. `closed` holds the last transaction boundary of each partition that has a new one.
     pub(super) fn settle(&self, number: u64, sequence: u64, reached: &Checkpoint, closed: &Checkpoint) {
         {
             let mut state = self.lock();
@@ -115,12 +131,12 @@ impl Hub {
             state.closed.merge(closed);
             state.forget();
         }
-        self.released();
+        self.update_release();
         self.notify();
     }
 
     /// Returns the first frame that each known destination still needs. Leaves out a destination if that frame is
-    /// unknown. Also notes the journal's current end, for later calls.
+    /// unknown. Also adds the journal's current end to the frame index, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
         let State { index, reached, sequence, releases, .. } = &mut *state;
@@ -128,61 +144,61 @@ impl Hub {
         releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
     }
 
-    /// Remembers that a destination with everything up to `reached` needs no frame before `needs`. Followers report
+    /// Records that a destination at the checkpoint `reached` needs only the frames from `needs` on. Followers report
     /// this while they read the journal, because after a restart the hub knows only the journal's end.
     pub(super) fn note_progress(&self, reached: &Checkpoint, needs: u64) {
         self.lock().index.note(reached, needs.saturating_sub(1));
     }
 
-    /// Returns the partitions whose end is durable in the journal and that the source may still list.
-    pub(super) fn ends(&self) -> Vec<PartitionId> {
+    /// Returns the partitions that have ended in the journal, but that the source may still list.
+    pub(super) fn listed_ends(&self) -> Vec<PartitionId> {
         let state = self.lock();
         let ended = state.reached.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
-        ended.filter(|partition| !state.unnamed.contains(partition)).cloned().collect()
+        ended.filter(|partition| !state.unlisted.contains(partition)).cloned().collect()
     }
 
     /// Records which of the `ended` partitions the source's `head` no longer lists. The caller must request the head
     /// after these partitions have ended in the journal.
     pub(super) fn note_unlisted(&self, head: &Checkpoint, ended: Vec<PartitionId>) {
         if !head.is_empty() {
-            self.lock().unnamed.extend(ended.into_iter().filter(|partition| !head.names(partition)));
+            self.lock().unlisted.extend(ended.into_iter().filter(|partition| !head.names(partition)));
         }
     }
 
-    pub(super) fn unnamed(&self) -> Vec<PartitionId> {
-        self.lock().unnamed.clone()
+    pub(super) fn unlisted(&self) -> Vec<PartitionId> {
+        self.lock().unlisted.clone()
     }
 
     /// Adds to `head` the ended partitions that the journal still names.
-    pub(super) fn name_ended(&self, head: &mut Checkpoint) {
+    pub(super) fn add_ended_partitions(&self, head: &mut Checkpoint) {
         let state = self.lock();
         let ended = state.reached.iter().filter(|(_, at)| **at == Position::End);
         ended.for_each(|(partition, at)| head.advance(partition, at));
     }
 
-    /// Removes from `given` the ended partitions that both the journal and the destination have forgotten. `upto` is
-    /// the destination's checkpoint.
-    pub(super) fn prune(&self, given: &mut Checkpoint, upto: &Checkpoint) {
+    /// Removes from `delivered` the ended partitions that both the journal and the destination have forgotten. `upto`
+    /// is the destination's checkpoint.
+    pub(super) fn prune(&self, delivered: &mut Checkpoint, upto: &Checkpoint) {
         let state = self.lock();
-        let ended = given.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
+        let ended = delivered.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
         let gone = ended.filter(|partition| !upto.names(partition) && !state.reached.names(partition));
         let gone: Vec<PartitionId> = gone.cloned().collect();
-        given.retain(|partition| !gone.contains(partition));
+        delivered.retain(|partition| !gone.contains(partition));
     }
 
-    /// Notes that the destination `name` has everything up to `upto`.
-    pub(super) fn sink(&self, name: &str, upto: &Checkpoint) {
-        self.lock().releases.sink(name, upto);
-        self.released();
+    /// Records the checkpoint of the destination `name`, and updates how much history the source may discard.
+    pub(super) fn set_checkpoint(&self, name: &str, upto: &Checkpoint) {
+        self.lock().releases.set_checkpoint(name, upto);
+        self.update_release();
     }
 
-    /// Sets whether the source is strained: the history that it keeps has reached half of its size limit.
-    pub(super) fn strained(&self, strained: bool) {
-        self.lock().releases.strained = strained;
-        self.released();
+    /// Sets whether the history that the source keeps has reached half of its size limit.
+    pub(super) fn set_near_limit(&self, is_near_limit: bool) {
+        self.lock().releases.is_near_limit = is_near_limit;
+        self.update_release();
     }
 
-    fn released(&self) {
+    fn update_release(&self) {
         let upto = {
             let state = self.lock();
             state.releases.upto(&state.reached)
@@ -238,7 +254,9 @@ impl Hub {
             if let Some(found) = found {
                 return found;
             }
-            news.changed().await.map_err(|_| Error::bug("wait for the journal: its shared state was dropped"))?;
+            news.changed()
+                .await
+                .map_err(|_| Error::bug("cannot wait for the journal: its shared state was dropped"))?;
         }
     }
 
@@ -268,41 +286,11 @@ impl Hub {
         self.wait(|state| state.stopped.then_some(())).await.unwrap_or_default();
     }
 
-    /// Starts to track changes that invalidate a snapshot: patches that move a key, and emptied tables.
-    pub(super) fn start_tracking(&self) {
-        // ORDERING: Relaxed; the channel through which the snapshot then begins makes these writes visible.
-        self.moves.store(false, Ordering::Relaxed);
-        self.clears.store(false, Ordering::Relaxed);
-    }
-
-    /// Stops tracking the changes that invalidate a snapshot.
-    pub(super) fn stop_tracking(&self) {
-        self.moved();
-        self.cleared();
-    }
-
-    /// Notes that a patch that moves a key is in the journal.
-    pub(super) fn moved(&self) {
-        // ORDERING: Relaxed; each reader of this flag first waits, under the hub's lock, until the patch is durable.
-        self.moves.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether a patch has moved a key since the current snapshot began. True while no snapshot is taken.
-    pub(super) fn has_moved(&self) -> bool {
-        // ORDERING: Relaxed, see `moved`.
-        self.moves.load(Ordering::Relaxed)
-    }
-
-    /// Notes that a table was emptied.
-    pub(super) fn cleared(&self) {
-        // ORDERING: Relaxed, see `moved`.
-        self.clears.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether a table was emptied since the current snapshot began. True while no snapshot is taken.
-    pub(super) fn has_cleared(&self) -> bool {
-        // ORDERING: Relaxed, see `moved`.
-        self.clears.load(Ordering::Relaxed)
+    /// Starts or stops tracking the changes that invalidate a snapshot: patches that change a row's key, and emptied
+    /// tables.
+    pub(super) fn set_tracking(&self, tracking: bool) {
+        self.moved.set(!tracking);
+        self.cleared.set(!tracking);
     }
 
     /// Returns the newest complete snapshot in the journal with no gap after it, if there is one.
@@ -330,7 +318,7 @@ impl Hub {
     }
 
     /// Records whether a full disk has paused the journal, and logs each change. `why` is the disk's error.
-    pub(super) fn paused(&self, why: Option<&Error>) {
+    pub(super) fn set_paused(&self, why: Option<&Error>) {
         let mut state = self.lock();
         match (why, state.paused.is_some()) {
             (Some(error), false) => {
@@ -348,8 +336,8 @@ impl Hub {
         }
     }
 
-    /// Returns why the journal waits for room on its disk, if it does.
-    pub(super) fn concern(&self) -> Option<String> {
+    /// Returns the disk's error while a full disk pauses the journal, and otherwise `None`.
+    pub(super) fn problem(&self) -> Option<String> {
         self.lock().paused.clone()
     }
 

@@ -19,7 +19,8 @@ use crate::model::Checkpoint;
 /// A destination: the name of its stream, and its checkpoint.
 pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
 
-/// The checkpoint at which each stream may resume after the last gap. The relay pinned it, or the source accepted it.
+/// The checkpoint at which each stream may resume after the last gap. Each is known to be valid: the relay returned it
+/// as a pin, or the source opened a stream there.
 #[derive(Clone, Default)]
 pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
 
@@ -36,27 +37,27 @@ impl ValidStarts {
             return Ok(());
         }
         Err(Error::position_lost(format!(
-            "read the journal from {from}: {} reached that position before a gap in the journal, so the position may \
-             no longer be valid",
+            "cannot read the journal from {from}: {} reached that position before a gap in the journal, so the \
+             position may no longer be valid",
             reader.name
         )))
     }
 }
 
 impl Relay {
-    /// Invalidates all registered readers, because the source's history was replaced. Leaves out `but`, a destination
-    /// whose checkpoint is also in the new history.
-    pub(super) async fn invalidate_readers(&self, but: Option<Destination<'_>>) -> Result<()> {
+    /// Invalidates all registered readers, because the source's history was replaced. Leaves out `except`, a
+    /// destination whose checkpoint is also in the new history.
+    pub(super) async fn invalidate_readers(&self, except: Option<Destination<'_>>) -> Result<()> {
         lock(&self.valid_starts.0).clear();
-        if let Some((name, from)) = but {
+        if let Some((name, from)) = except {
             self.valid_starts.allow(name, from);
         }
-        let (disk, cursor_lock, but) =
-            (self.disk()?, Arc::clone(&self.cursor_lock), but.map(|(name, _)| name.to_owned()));
+        let (disk, cursor_lock, except) =
+            (self.disk()?, Arc::clone(&self.cursor_lock), except.map(|(name, _)| name.to_owned()));
         blocking("mark the journal's readers after a gap", move || {
             let _alone = lock(&cursor_lock);
             let mut readers = Cursor::all(&*disk)?;
-            readers.retain(|reader| Some(&reader.name) != but.as_ref());
+            readers.retain(|reader| Some(&reader.name) != except.as_ref());
             readers.into_iter().try_for_each(|reader| Cursor { invalidated: true, ..reader }.write(&*disk))
         })
         .await
@@ -72,8 +73,9 @@ impl Relay {
         blocking("find a reader of the journal", check).await
     }
 
-    /// Registers a destination, so that the journal keeps the frame `needs` and all later ones for it. Without `needs`,
-    /// an existing registration stays, and a new one keeps the whole journal.
+    /// Registers a destination, so that the journal keeps the frame `needs` and all later ones for it. If `needs` is
+    /// `None`, a valid registration stays unchanged; if there is none, the journal keeps all frames for the
+    /// destination.
     ///
     /// # Errors
     /// PositionLost, when the source's history was replaced during this call.

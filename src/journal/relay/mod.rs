@@ -70,14 +70,14 @@ use crate::model::{Checkpoint, Micros};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// Settings of a relay.
-pub struct Wanted {
+/// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
+pub struct RelaySettings {
     /// The name of the journal in metrics.
     pub name: String,
     /// The names of the streams that follow the journal. With `ack: sink`, the source keeps its history until each
     /// stream has reported a checkpoint.
     pub names: Vec<String>,
-    /// When the source may forget a change.
+    /// Whether the source may discard a change once the journal has it, or only once every destination has it.
     pub ack: Ack,
     /// How many bytes captured changes may take in memory.
     pub memory: usize,
@@ -98,7 +98,7 @@ pub struct Wanted {
 /// One source, its journal, and the streams that follow the journal.
 pub struct Relay {
     source: Arc<dyn Source>,
-    wanted: Wanted,
+    settings: RelaySettings,
     running: Mutex<Option<Running>>,
     disk: OnceLock<Arc<dyn Disk>>,
     /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
@@ -107,7 +107,7 @@ pub struct Relay {
     /// temporary file.
     cursor_lock: Arc<std::sync::Mutex<()>>,
     valid_starts: ValidStarts,
-    /// The error message, if the disk has failed.
+    /// The error message, if the journal's disk has failed. Then no capture starts any more.
     broken: OnceLock<String>,
 }
 
@@ -129,7 +129,7 @@ impl Drop for Running {
 /// Runs `work`, which waits for the disk, on a thread where it blocks no other task. `attempt` says what it does.
 async fn blocking<T: Send + 'static>(attempt: &str, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let ended = tokio::task::spawn_blocking(work).await;
-    ended.map_err(|_| Error::bug(format!("{attempt}: the task has panicked")))?
+    ended.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
 }
 
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -139,10 +139,10 @@ fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Relay {
     /// Creates a relay for `source`. Reads nothing yet: [`Relay::capture`], or the first stream that needs the journal,
     /// starts the capture.
-    pub fn new(source: Arc<dyn Source>, wanted: Wanted) -> Arc<Self> {
+    pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
             source,
-            wanted,
+            settings,
             running: Mutex::new(None),
             disk: OnceLock::new(),
             hub: Default::default(),
@@ -161,7 +161,7 @@ impl Relay {
     /// journal ends, or else as early as the source can.
     ///
     /// # Errors
-    /// Why the capture has failed. The call never ends without an error.
+    /// Why the capture has failed. The call returns only with an error.
     pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
         let hub = self.ensure(Requester::Journal).await?;
         hub.wait(|_| None).await
@@ -215,7 +215,7 @@ impl Relay {
         }
         // The first caller holds the lock of `running` or of an `Overflow`, so no other thread opens it at the same
         // time.
-        let disk = (self.wanted.disk)()?;
+        let disk = (self.settings.disk)()?;
         Ok(Arc::clone(self.disk.get_or_init(|| disk)))
     }
 
@@ -224,7 +224,7 @@ impl Relay {
         if let Some(why) = self.broken.get() {
             return Err(Error::config(why.clone()));
         }
-        let (disk, options, keys) = (self.disk()?, (self.wanted.options)(), self.wanted.keys.clone());
+        let (disk, options, keys) = (self.disk()?, (self.settings.options)(), self.settings.keys.clone());
         let (writer, found, snapshot) = blocking("open the journal", move || {
             let (writer, found) = Writer::open(Arc::clone(&disk), options)?;
             let newest = found.snapshots.last().copied();
@@ -252,27 +252,26 @@ impl Relay {
     /// Opens the source's stream at `from`. If the source no longer has the changes after `from`, most sources fail
     /// here, and some only while the stream is read.
     async fn follow(&self, from: &Checkpoint) -> Result<Box<dyn Tail>> {
-        let pool = self.pool();
-        self.source.tail(from, &pool).await
+        self.source.tail(from, &self.pool()).await
     }
 
     fn pool(&self) -> Pool {
-        Pool::for_memory(self.wanted.memory)
+        Pool::for_memory(self.settings.memory)
     }
 
     /// Starts a capture of the source's stream `tail`, which begins where the journal ends.
     fn begin(&self, writer: Writer, snapshot: Option<Snapshot>, tail: Box<dyn Tail>) -> Result<Running> {
-        let names = self.wanted.names.iter().map(String::as_str);
-        let releases = Releases::new(self.wanted.ack, names);
+        let names = self.settings.names.iter().map(String::as_str);
+        let releases = Releases::new(self.settings.ack, names);
         let hub = Hub::new(self.pool().count() / 2, writer.durable(), &writer.reached(), releases);
         hub.set_snapshot(snapshot);
         self.last_hub().replace(Arc::clone(&hub));
         let (requests, to_write) = crossbeam_channel::unbounded();
         let (done, written) = crossbeam_channel::bounded(1);
-        let failed = |error| Error::transient("start the journal's threads").because(error);
+        let failed = |error| Error::transient("cannot start the journal's threads").because(error);
         let appender = Appender {
-            name: self.wanted.name.clone(),
-            sinks: self.wanted.names.clone(),
+            name: self.settings.name.clone(),
+            sinks: self.settings.names.clone(),
             hub: Arc::clone(&hub),
             flusher: Flusher::start(&writer).map_err(failed)?,
             writer,
@@ -280,8 +279,8 @@ impl Relay {
             cursor_lock: Arc::clone(&self.cursor_lock),
             requests: to_write,
             done,
-            retention: self.wanted.retention,
-            now: self.wanted.now,
+            retention: self.settings.retention,
+            now: self.settings.now,
             tidied: std::time::Instant::now(),
             reported: Vec::new(),
             snapshot_bytes: 0,
@@ -290,22 +289,22 @@ impl Relay {
             under_way: None,
         };
         appender.start().map_err(failed)?;
-        let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshot::run(snapshotter)));
+        let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshotter.run()));
         let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests));
         Ok(Running { hub, capture, snapshots, written })
     }
 
-    /// Returns `None` if snapshots are turned off.
+    /// Creates the snapshotter for a capture, or returns `None` if snapshots are turned off.
     fn snapshotter(&self, hub: &Arc<Hub>, requests: &Sender<Request>) -> Option<Snapshotter> {
-        let wanted = self.wanted.snapshots.as_ref()?;
+        let settings = self.settings.snapshots.as_ref()?;
         Some(Snapshotter {
-            name: self.wanted.name.clone(),
+            name: self.settings.name.clone(),
             source: Arc::clone(&self.source),
-            store: Arc::clone(&wanted.store),
-            every: Micros::try_from(wanted.every.as_micros()).unwrap_or(Micros::MAX),
+            store: Arc::clone(&settings.store),
+            every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
             hub: Arc::clone(hub),
             requests: requests.clone(),
-            now: self.wanted.now,
+            now: self.settings.now,
         })
     }
 
@@ -318,12 +317,12 @@ impl Relay {
         }
         let begun = self.start_capture(requester).await?;
         let hub = Arc::clone(&running.insert(begun).hub);
-        tokio::spawn(restart::watch(Arc::downgrade(self), self.wanted.name.clone(), Arc::clone(&hub)));
+        tokio::spawn(restart::watch(Arc::downgrade(self), self.settings.name.clone(), Arc::clone(&hub)));
         Ok(hub)
     }
 
-    /// Starts a new capture where the journal ends. `after` belongs to the capture that failed. Returns `None` if the
-    /// relay was stopped or another capture has begun since.
+    /// Starts a new capture where the journal ends. `after` is the shared state of the capture that failed. Returns
+    /// `None` if the relay was stopped or another capture has begun since.
     async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
         let mut running = self.running.lock().await;
         let is_last = self.last_hub().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
@@ -336,8 +335,8 @@ impl Relay {
         Ok(Some(Arc::clone(&running.insert(begun).hub)))
     }
 
-    /// Pins the stream `name` at a position of the journal. The source's own head would not do, because the journal may
-    /// lack that position.
+    /// Returns the position from which the stream `name` follows the journal after its first copy. The position is a
+    /// transaction boundary in the journal. The source's head would not do, because the journal may lack that position.
     async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         let hub = self.ensure(Requester::Pin { again }).await?;
         let start = hub.transaction_boundary().await?;
@@ -361,7 +360,7 @@ impl Relay {
         // This ends the capture. The appender then gets no more requests, and closes the journal.
         drop(running);
         let waited = tokio::task::spawn_blocking(move || written.recv()).await;
-        let Ok(Ok(ended)) = waited else { return Err(Error::bug("close the journal: its thread has panicked")) };
+        let Ok(Ok(ended)) = waited else { return Err(Error::bug("cannot close the journal: its thread panicked")) };
         if let Err(error) = &ended
             && error.fault() == Fault::Config
         {
@@ -370,9 +369,9 @@ impl Relay {
         ended.map(drop)
     }
 
-    fn concern(&self) -> Option<String> {
-        let paused = self.running.try_lock().ok().and_then(|running| running.as_ref()?.hub.concern());
-        paused.or_else(|| self.source.concern())
+    fn problem(&self) -> Option<String> {
+        let paused = self.running.try_lock().ok().and_then(|running| running.as_ref()?.hub.problem());
+        paused.or_else(|| self.source.problem())
     }
 }
 
@@ -383,7 +382,7 @@ struct Journaled {
 }
 
 impl Source for Journaled {
-    crate::without!(kept, strained);
+    crate::without!(kept, is_near_limit);
 
     /// Returns the source's head, and adds the ended partitions that the journal still names. A destination must not
     /// forget these yet: it still has to report that it has all of their changes.
@@ -391,10 +390,10 @@ impl Source for Journaled {
         Box::pin(async move {
             let mut head = self.relay.source.head().await?;
             if head.is_empty() {
-                return Err(Error::transient("ask the source for its newest position: its stream is not open"));
+                return Err(Error::transient("cannot ask the source for its newest position: its stream is not open"));
             }
             let hub = self.relay.last_hub().clone();
-            hub.iter().for_each(|hub| hub.name_ended(&mut head));
+            hub.iter().for_each(|hub| hub.add_ended_partitions(&mut head));
             Ok(head)
         })
     }
@@ -411,7 +410,7 @@ impl Source for Journaled {
         Box::pin(async move {
             let hub = self.relay.ensure(Requester::Absent(&self.name, from)).await?;
             self.relay.check_history((&self.name, from)).await?;
-            hub.sink(&self.name, from);
+            hub.set_checkpoint(&self.name, from);
             // The registration on disk keeps the changes even if the copy outlasts this process or `retain`.
             self.relay.register((&self.name, from), None).await
         })
@@ -421,7 +420,7 @@ impl Source for Journaled {
         Box::pin(self.relay.tail(&self.name, from, pool))
     }
 
-    fn concern(&self) -> Option<String> {
-        self.relay.concern()
+    fn problem(&self) -> Option<String> {
+        self.relay.problem()
     }
 }

@@ -1,15 +1,15 @@
 //! Reads a source directly, and switches to a journal when the destination's backlog grows too large for the source.
 //!
-//! A source is *strained* when the history that it keeps has reached half of its size limit. Then the direct stream
-//! ends with a transient error, and a relay, which reads the source into a journal, begins at the destination's last
-//! known checkpoint. The relay begins even if no pipeline asks for a stream, because the destination may hang. From
-//! then on the journal takes everything, and the source may forget what the journal has. When a stream is opened for a
-//! destination that has all of the journal, the journal is deleted, and reading is direct again.
+//! When the history that the source keeps reaches half of its size limit ([`Source::is_near_limit`]), the direct stream
+//! ends with a transient error. A relay then reads the source into a journal, from the destination's last known
+//! checkpoint. The relay begins even if no pipeline asks for a stream, because the destination may hang. From then on
+//! the journal takes everything, and the source may forget what the journal has. If the destination has caught up with
+//! the journal when a stream is opened, driftless deletes the journal and reads directly again.
 //!
 //! Invariants: the source may discard a change only if the destination or the journal has it. If the journal holds
-//! changes that the destination lacks, the destination reads them there, even if an earlier process wrote them. Direct
-//! stream and relay never read at the same time. A destination may have positions that the journal lacks, see
-//! [`super::super::aliases`].
+//! changes that the destination lacks, the destination reads them there, even if an earlier process wrote them. The
+//! direct stream and the relay never read at the same time. A destination may have positions that the journal lacks,
+//! see [`super::super::aliases`].
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::source::{Fut, Source, Tail};
 /// LIMIT: how often to check whether the source retains too much history. The check needs no I/O.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// LIMIT: the pause before a failed capture is retried, in periods of [`LOOK_EVERY`].
-const AGAIN_EVERY: u32 = 5;
+const RETRY_EVERY: u32 = 5;
 
 /// How the source is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,22 +44,22 @@ pub type OpenExisting = Box<dyn Fn() -> Option<Arc<dyn Disk>> + Send + Sync>;
 pub struct Overflow {
     relay: Arc<Relay>,
     name: String,
-    look: OpenExisting,
+    open_existing: OpenExisting,
     mode: tokio::sync::Mutex<Mode>,
     /// The last known checkpoint of the destination.
     checkpoint: Mutex<Option<Checkpoint>>,
     /// The direct stream that was opened last.
-    direct: Mutex<Weak<Cell>>,
+    direct: Mutex<Weak<TailCell>>,
     watcher: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Overflow {
     /// Creates the source of the stream `name`, which is read directly at first. `relay` reads the same source.
-    pub fn new(relay: Arc<Relay>, name: &str, look: OpenExisting) -> Arc<Self> {
+    pub fn new(relay: Arc<Relay>, name: &str, open_existing: OpenExisting) -> Arc<Self> {
         Arc::new(Self {
             relay,
             name: name.to_owned(),
-            look,
+            open_existing,
             mode: tokio::sync::Mutex::new(Mode::Direct),
             checkpoint: Mutex::default(),
             direct: Mutex::default(),
@@ -85,17 +85,14 @@ impl Overflow {
 
     /// Starts the task that checks the size of the source's history, unless the task is running.
     fn watch(self: &Arc<Self>) {
-        let mut watcher = lock(&self.watcher);
-        if watcher.is_none() {
-            *watcher = Some(tokio::spawn(watch_source(Arc::downgrade(self))));
-        }
+        lock(&self.watcher).get_or_insert_with(|| tokio::spawn(watch_source(Arc::downgrade(self))));
     }
 
     /// Returns the folder of the journal, if the journal exists and holds anything. An earlier process may have left
     /// it.
-    fn left(&self) -> Result<Option<Arc<dyn Disk>>> {
-        let Some(disk) = (self.look)() else { return Ok(None) };
-        let names = disk.names().map_err(|error| Error::config("look for a journal").because(error))?;
+    fn existing_journal(&self) -> Result<Option<Arc<dyn Disk>>> {
+        let Some(disk) = (self.open_existing)() else { return Ok(None) };
+        let names = disk.names().map_err(|error| Error::config("cannot look for a journal").because(error))?;
         Ok(names.iter().any(|name| name.ends_with(".segment")).then_some(disk))
     }
 
@@ -108,12 +105,12 @@ impl Overflow {
     /// Decides whether to read directly or through the journal, for a destination that has everything up to `own`.
     async fn decide(&self, mode: &mut Mode, own: &Checkpoint) -> Result<()> {
         *lock(&self.checkpoint) = Some(own.clone());
-        if *mode == Mode::Direct && self.left()?.is_some() {
+        if *mode == Mode::Direct && self.existing_journal()?.is_some() {
             *mode = Mode::Journaled;
         }
-        let strained = self.relay.source.strained();
-        let goes_on = strained && self.relay.current().await.is_some();
-        if *mode == Mode::Journaled && !goes_on && self.has_all(own).await? {
+        let is_near_limit = self.relay.source.is_near_limit();
+        let needs_journal = is_near_limit && self.relay.current().await.is_some();
+        if *mode == Mode::Journaled && !needs_journal && self.has_all(own).await? {
             self.drop_journal().await?;
             *mode = Mode::Direct;
             tracing::info!(
@@ -121,21 +118,21 @@ impl Overflow {
                 "the destination has everything from the journal: driftless reads the source directly again"
             );
         }
-        if *mode == Mode::Direct && strained {
+        if *mode == Mode::Direct && is_near_limit {
             self.take_over(mode);
         }
         Ok(())
     }
 
-    /// Returns whether a destination that has everything up to `own` has all of the journal. Stops a running capture
+    /// Returns whether the destination's checkpoint `own` has reached the end of the journal. Stops a running capture
     /// before the final check, so that the journal cannot grow.
     async fn has_all(&self, own: &Checkpoint) -> Result<bool> {
         if self.relay.current().await.is_some_and(|hub| !own.covers(&hub.reached())) {
             return Ok(false);
         }
         self.relay.stop().await?;
-        let Some(disk) = self.left()? else { return Ok(true) };
-        let keys = self.relay.wanted.keys.clone();
+        let Some(disk) = self.existing_journal()? else { return Ok(true) };
+        let keys = self.relay.settings.keys.clone();
         match blocking("find the end of the journal", move || reached(&disk, &keys)).await {
             Ok(end) => Ok(own.covers(&end)),
             // The end of a damaged journal is unknown, so keep the journal. The relay removes the damage when it opens
@@ -146,7 +143,7 @@ impl Overflow {
     }
 
     async fn drop_journal(&self) -> Result<()> {
-        if self.left()?.is_none() {
+        if self.existing_journal()?.is_none() {
             return Ok(());
         }
         let disk = self.relay.disk()?;
@@ -171,7 +168,7 @@ impl Overflow {
         self.decide(&mut mode, &own).await?;
         if *mode == Mode::Direct {
             let tail = self.relay.source.tail(from, pool).await?;
-            let cell = Arc::new(Cell { tail: Mutex::new(Some(tail)), over: watch::Sender::new(false) });
+            let cell = Arc::new(TailCell { tail: Mutex::new(Some(tail)), closed: watch::Sender::new(false) });
             *lock(&self.direct) = Arc::downgrade(&cell);
             return Ok(Box::new(Direct { cell, source: Arc::clone(self) }));
         }
@@ -195,7 +192,7 @@ impl Overflow {
         if *mode == Mode::Direct {
             return self.relay.source.keep(from).await;
         }
-        self.relay.ensure(Requester::Absent(&self.name, &own)).await?.sink(&self.name, &own);
+        self.relay.ensure(Requester::Absent(&self.name, &own)).await?.set_checkpoint(&self.name, &own);
         Ok(())
     }
 
@@ -214,14 +211,15 @@ impl Overflow {
 
     /// Switches to the journal if the source retains too much history. While the journal is in use, restarts a capture
     /// that has failed, even if no pipeline asks for a stream.
-    async fn look(&self) -> Result<()> {
+    async fn check_source(&self) -> Result<()> {
         let mut mode = self.mode.lock().await;
         let Some(checkpoint) = lock(&self.checkpoint).clone() else { return Ok(()) };
-        if *mode == Mode::Direct && self.relay.source.strained() {
+        if *mode == Mode::Direct && self.relay.source.is_near_limit() {
             self.take_over(&mut mode);
         }
         if *mode == Mode::Journaled && self.relay.current().await.is_none() {
-            self.relay.ensure(Requester::Absent(&self.name, &checkpoint)).await?.sink(&self.name, &checkpoint);
+            let hub = self.relay.ensure(Requester::Absent(&self.name, &checkpoint)).await?;
+            hub.set_checkpoint(&self.name, &checkpoint);
         }
         Ok(())
     }
@@ -244,10 +242,10 @@ async fn watch_source(source: Weak<Overflow>) {
             wait -= 1;
             continue;
         }
-        match source.look().await {
+        match source.check_source().await {
             Ok(()) => last_logged.clear(),
             Err(error) => {
-                wait = AGAIN_EVERY;
+                wait = RETRY_EVERY;
                 let text = error.to_string();
                 if text != last_logged {
                     tracing::warn!(
@@ -263,34 +261,34 @@ async fn watch_source(source: Weak<Overflow>) {
 }
 
 /// Holds a direct stream of the source, so that [`Overflow`] can close it while a pipeline reads it.
-struct Cell {
+struct TailCell {
     tail: Mutex<Option<Box<dyn Tail>>>,
-    over: watch::Sender<bool>,
+    closed: watch::Sender<bool>,
 }
 
-impl Cell {
+impl TailCell {
     fn end(&self) {
-        self.over.send_replace(true);
+        self.closed.send_replace(true);
         // If a call is using the stream, this cell is empty, and that call drops the stream.
         drop(lock(&self.tail).take());
     }
 
-    fn is_over(&self) -> bool {
-        *self.over.borrow()
+    fn is_closed(&self) -> bool {
+        *self.closed.borrow()
     }
 }
 
-/// A guard that borrows the direct stream from its [`Cell`] for one call, and puts it back on drop.
+/// A guard that borrows the direct stream from its [`TailCell`] for one call, and puts it back on drop.
 struct InUse<'c> {
-    cell: &'c Cell,
+    cell: &'c TailCell,
     tail: Option<Box<dyn Tail>>,
 }
 
 impl<'c> InUse<'c> {
-    fn take(cell: &'c Cell) -> Result<Self> {
+    fn take(cell: &'c TailCell) -> Result<Self> {
         let tail = lock(&cell.tail).take();
         match tail {
-            Some(tail) if !cell.is_over() => Ok(Self { cell, tail: Some(tail) }),
+            Some(tail) if !cell.is_closed() => Ok(Self { cell, tail: Some(tail) }),
             _ => Err(ended()),
         }
     }
@@ -303,7 +301,7 @@ impl<'c> InUse<'c> {
 impl Drop for InUse<'_> {
     fn drop(&mut self) {
         let mut tail = lock(&self.cell.tail);
-        if !self.cell.is_over() {
+        if !self.cell.is_closed() {
             *tail = self.tail.take();
         }
     }
@@ -315,18 +313,18 @@ fn ended() -> Error {
 
 /// The tail that a pipeline gets for a direct stream.
 struct Direct {
-    cell: Arc<Cell>,
+    cell: Arc<TailCell>,
     source: Arc<Overflow>,
 }
 
 impl Tail for Direct {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async {
-            let mut over = self.cell.over.subscribe();
+            let mut closed = self.cell.closed.subscribe();
             let mut used = InUse::take(&self.cell)?;
             tokio::select! {
                 biased;
-                _ = over.wait_for(|over| *over) => Err(ended()),
+                _ = closed.wait_for(|closed| *closed) => Err(ended()),
                 batch = used.tail().next() => batch,
             }
         })
@@ -334,7 +332,7 @@ impl Tail for Direct {
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         Box::pin(async {
-            // If the stream was taken away, do nothing: the relay has started at the position that an earlier call
+            // If the direct stream was closed, do nothing: the relay has started at the position that an earlier call
             // saved.
             let Ok(mut used) = InUse::take(&self.cell) else { return Ok(()) };
             *lock(&self.source.checkpoint) = Some(upto.tail());
@@ -369,11 +367,11 @@ impl Source for Overflowing {
         Box::pin(self.0.tail(from, pool))
     }
 
-    fn concern(&self) -> Option<String> {
-        self.0.relay.concern()
+    fn problem(&self) -> Option<String> {
+        self.0.relay.problem()
     }
 
-    fn strained(&self) -> bool {
-        self.0.relay.source.strained()
+    fn is_near_limit(&self) -> bool {
+        self.0.relay.source.is_near_limit()
     }
 }

@@ -1,14 +1,14 @@
-//! Tests a source that is read directly until it is strained, that is, until the history that it keeps has reached half
-//! of its size limit. The disk is in memory.
+//! Tests a source that is read directly until the history that it keeps has reached half of its size limit. The disk is
+//! in memory.
 
-use super::tests::{LONG, Numbers, at, fault, partition, pool, take, until, wanted};
+use super::tests::{LONG, Numbers, at, fault, partition, pool, settings, take, until};
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::model::Position;
 
 /// Creates an [`Overflow`] for this source and disk, as a new process does.
 fn overflow(source: &Numbers, disk: &Faulty) -> Arc<Overflow> {
-    let relay = Relay::new(Arc::new(source.clone()), wanted(disk, Ack::Sink, &["a"]));
+    let relay = Relay::new(Arc::new(source.clone()), settings(disk, Ack::Sink, &["a"]));
     let disk = disk.clone();
     Overflow::new(relay, "a", Box::new(move || Some(Arc::new(disk.clone()))))
 }
@@ -17,8 +17,8 @@ fn is_empty(disk: &Faulty) -> bool {
     disk.names().unwrap().iter().all(|name| !name.contains("segment"))
 }
 
-fn strain(source: &Numbers, strained: bool) {
-    source.with(|state| state.strained = strained);
+fn set_near_limit(source: &Numbers, is_near_limit: bool) {
+    source.with(|state| state.is_near_limit = is_near_limit);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +48,7 @@ async fn journal_relieves_a_strained_source_while_the_sink_hangs() {
     source.write(20);
     take(tail.as_mut(), 0, 20).await;
     tail.release(&at(7)).await.unwrap();
-    strain(&source, true);
+    set_near_limit(&source, true);
     // No pipeline reads. The journal takes all changes, and the source may forget them.
     source.write(30);
     until("the source is released", || source.with(|state| state.released == 50)).await;
@@ -61,16 +61,16 @@ async fn journal_relieves_a_strained_source_while_the_sink_hangs() {
     // The changes that were in flight have reached the destination.
     let mut tail = a.source().tail(&at(13), &pool()).await.unwrap();
     take(tail.as_mut(), 13, 50).await;
-    strain(&source, false);
+    set_near_limit(&source, false);
     drop(tail);
     let mut tail = a.source().tail(&at(40), &pool()).await.unwrap();
     take(tail.as_mut(), 40, 50).await;
     assert!(!is_empty(&disk), "the journal must stay while the destination needs it");
     drop(tail);
-    strain(&source, true);
+    set_near_limit(&source, true);
     drop(a.source().tail(&at(50), &pool()).await.unwrap());
-    assert!(!is_empty(&disk), "the journal must stay while the source is strained");
-    strain(&source, false);
+    assert!(!is_empty(&disk), "the journal must stay while the source is near its limit");
+    set_near_limit(&source, false);
     let mut tail = a.source().tail(&at(50), &pool()).await.unwrap();
     assert!(is_empty(&disk));
     source.write(5);
@@ -85,9 +85,9 @@ async fn journal_takeover_ends_a_waiting_tail() {
     let a = overflow(&source, &disk);
     let mut tail = a.source().tail(&at(0), &pool()).await.unwrap();
     let waiting = tokio::spawn(async move { fault(tail.as_mut()).await });
-    strain(&source, true);
+    set_near_limit(&source, true);
     assert_eq!(tokio::time::timeout(LONG, waiting).await.unwrap().unwrap(), Fault::Transient);
-    // A stream that is opened while the source is strained goes through the journal at once.
+    // A stream that is opened while the source is near its limit goes through the journal at once.
     let mut tail = a.source().tail(&at(0), &pool()).await.unwrap();
     source.write(3);
     take(tail.as_mut(), 0, 3).await;
@@ -100,7 +100,7 @@ async fn leftover_journal_is_used_until_the_sink_has_it_all() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(10);
     let first = overflow(&source, &disk);
-    strain(&source, true);
+    set_near_limit(&source, true);
     let tail = first.source().tail(&at(4), &pool()).await.unwrap();
     until("the source is released", || source.with(|state| state.released == 10)).await;
     drop(tail);
@@ -108,7 +108,7 @@ async fn leftover_journal_is_used_until_the_sink_has_it_all() {
     // A power loss also ends the process, which must not write to the disk of the next one.
     until("the first process has ended", || disk.is_idle()).await;
     disk.power_loss(|_| 0);
-    strain(&source, false);
+    set_near_limit(&source, false);
     source.write(5);
     let second = overflow(&source, &disk);
     let mut tail = second.source().tail(&at(4), &pool()).await.unwrap();
@@ -126,10 +126,10 @@ async fn leftover_journal_is_used_until_the_sink_has_it_all() {
 async fn repin_drops_the_journal() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(10);
-    strain(&source, true);
+    set_near_limit(&source, true);
     let first = overflow(&source, &disk);
     drop(first.source().tail(&at(4), &pool()).await.unwrap());
-    strain(&source, false);
+    set_near_limit(&source, false);
     source.write(1);
     assert_eq!(first.source().repin().await.unwrap(), at(11));
     assert!(is_empty(&disk));
@@ -147,7 +147,7 @@ async fn journal_collects_changes_during_a_long_copy() {
     let pin = a.source().pin().await.unwrap();
     a.source().keep(&pin).await.unwrap();
     source.write(10);
-    strain(&source, true);
+    set_near_limit(&source, true);
     until("the source is released", || source.with(|state| state.released == 20)).await;
     let mut tail = a.source().tail(&pin, &pool()).await.unwrap();
     take(tail.as_mut(), 10, 20).await;
@@ -158,7 +158,7 @@ async fn journal_collects_changes_during_a_long_copy() {
 async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(10);
-    strain(&source, true);
+    set_near_limit(&source, true);
     let a = overflow(&source, &disk);
     drop(a.source().tail(&at(2), &pool()).await.unwrap());
     until("the source is released", || source.with(|state| state.released == 10)).await;
@@ -189,7 +189,7 @@ async fn sink_ahead_of_the_journal_waits_without_a_gap() {
     take(tail.as_mut(), 0, 20).await;
     tail.release(&at(7)).await.unwrap();
     source.with(|state| state.held = Some(9));
-    strain(&source, true);
+    set_near_limit(&source, true);
     until("the journal has taken over", || source.with(|state| state.released == 9)).await;
     let (again, credit) = (a.source(), pool());
     let mut waiting = tokio::spawn(async move { again.tail(&at(13), &credit).await });

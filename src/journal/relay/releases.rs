@@ -2,14 +2,14 @@
 //!
 //! Invariant: the source keeps everything that the journal does not durably hold, because a restart continues there.
 //! With `ack: sink`, it also keeps everything that a destination lacks, because then the journal is a cache that may be
-//! lost. The exception is a *strained* source: the history that it keeps has reached half of its size limit. Then it
-//! may forget everything that the journal has, and destinations that are behind read the journal.
+//! lost. There is one exception: if the source's history has reached half of its size limit, the source may forget
+//! everything that the journal has. Destinations that are behind then read the journal.
 
 use std::collections::BTreeMap;
 
 use crate::model::Checkpoint;
 
-/// When a source may forget a change.
+/// The point at which driftless acknowledges a change, so that the source may discard it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ack {
     /// After every destination has the change.
@@ -24,22 +24,21 @@ pub struct Releases {
     ack: Ack,
     /// The checkpoint of each destination; `None` until it reports.
     sinks: BTreeMap<String, Option<Checkpoint>>,
-    /// Whether the source is strained: the history that it keeps has reached half of its size limit.
-    pub strained: bool,
+    /// Whether the history that the source keeps has reached half of its size limit.
+    pub is_near_limit: bool,
 }
 
 impl Releases {
     /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
     pub fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
         let sinks = sinks.into_iter().map(|name| (name.to_owned(), None)).collect();
-        Self { ack, sinks, strained: false }
+        Self { ack, sinks, is_near_limit: false }
     }
 
     /// Notes that the destination `name` has everything up to `upto`.
-    pub fn sink(&mut self, name: &str, upto: &Checkpoint) {
-        let known = self.sinks.entry(name.to_owned()).or_default();
+    pub fn set_checkpoint(&mut self, name: &str, upto: &Checkpoint) {
         // Replace the whole checkpoint, so that partitions which the destination has forgotten disappear here, too.
-        *known = Some(upto.clone());
+        self.sinks.insert(name.to_owned(), Some(upto.clone()));
     }
 
     /// Returns the destinations that have reported, and their checkpoints.
@@ -50,7 +49,7 @@ impl Releases {
     /// Returns the positions up to which the source may forget its history, if the journal is durable up to `durable`.
     /// The source must keep everything of a partition that the result does not name.
     pub fn upto(&self, durable: &Checkpoint) -> Checkpoint {
-        if self.ack == Ack::Journal || self.strained {
+        if self.ack == Ack::Journal || self.is_near_limit {
             return durable.clone();
         }
         let Some(sinks) = self.sinks.values().map(Option::as_ref).collect::<Option<Vec<_>>>() else {
@@ -72,11 +71,11 @@ mod tests {
     #[test]
     fn source_keeps_what_the_slowest_sink_or_the_journal_lacks() {
         let mut releases = Releases::new(Ack::Sink, ["a", "b"]);
-        releases.sink("a", &at("9"));
+        releases.set_checkpoint("a", &at("9"));
         assert_eq!(releases.upto(&at("5")), Checkpoint::default(), "the source keeps everything until b has reported");
-        releases.sink("b", &at("3"));
+        releases.set_checkpoint("b", &at("3"));
         assert_eq!(releases.upto(&at("5")), at("3"));
-        releases.sink("b", &at("9"));
+        releases.set_checkpoint("b", &at("9"));
         assert_eq!(releases.upto(&at("5")), at("5"), "after a restart, the journal continues from its own end");
     }
 
@@ -85,10 +84,10 @@ mod tests {
         let mut releases = Releases::new(Ack::Journal, ["a"]);
         assert_eq!(releases.upto(&at("5")), at("5"));
         releases = Releases::new(Ack::Sink, ["a"]);
-        releases.sink("a", &at("3"));
-        releases.strained = true;
+        releases.set_checkpoint("a", &at("3"));
+        releases.is_near_limit = true;
         assert_eq!(releases.upto(&at("5")), at("5"));
-        releases.strained = false;
+        releases.is_near_limit = false;
         assert_eq!(releases.upto(&at("5")), at("3"));
     }
 }

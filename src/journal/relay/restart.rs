@@ -14,7 +14,7 @@ use crate::error::{Error, Fault};
 /// LIMIT: the pause before each retry. A pipeline that opens a stream in the meantime starts a capture at once.
 const PAUSE: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
 
-fn can_pass(error: &Error) -> bool {
+fn is_retryable(error: &Error) -> bool {
     error.fault().is_recoverable() || error.fault() == Fault::StageLost
 }
 
@@ -27,7 +27,7 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>) {
         let Some(mut error) = hub.ended() else { return };
         hub = loop {
             let text = error.to_string();
-            if !can_pass(&error) {
+            if !is_retryable(&error) {
                 tracing::error!(
                     journal = name,
                     error = text,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use super::snapshot_tests::{fixed, notes, whole};
-use super::tests::{Numbers, at, pool, stream, take, until, wanted};
+use super::tests::{Numbers, at, pool, settings, stream, take, until};
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::journal::{Cursor, Eviction};
@@ -32,13 +32,13 @@ fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<
 
 /// Creates a relay that keeps everything forever if the disk has room. Each batch has a segment of its own.
 fn relay(source: &Numbers, disk: &Faulty, names: &[&str], store: Option<Arc<dyn Store>>) -> Arc<Relay> {
-    let wanted = Wanted {
+    let settings = RelaySettings {
         retention: Retention { bytes: u64::MAX, age: Micros::MAX, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
         snapshots: store.map(|store| Snapshots { store, every: Duration::from_secs(3600) }),
-        ..wanted(disk, Ack::Sink, names)
+        ..settings(disk, Ack::Sink, names)
     };
-    Relay::new(Arc::new(source.clone()), wanted)
+    Relay::new(Arc::new(source.clone()), settings)
 }
 
 /// Reads and releases changes, as a destination that keeps up does.
@@ -57,7 +57,7 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
     let mut b = stream(&relay, "b", 0).await;
     disk.room(Some(20_000));
     source.write(300);
-    until("the status says that there is no room", || relay.concern().is_some()).await;
+    until("the status says that there is no room", || relay.problem().is_some()).await;
     for name in ["a", "b"] {
         assert!(
             !Cursor::of(&disk, name).unwrap().unwrap().outrun,
@@ -65,7 +65,7 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
         );
     }
     tokio::join!(follow(a.as_mut(), 0, 300), follow(b.as_mut(), 0, 300));
-    until("the journal has room again", || relay.concern().is_none()).await;
+    until("the journal has room again", || relay.problem().is_none()).await;
     relay.stop().await.unwrap();
 }
 
@@ -83,7 +83,7 @@ async fn too_large_snapshot_is_given_up_and_tried_again_later() {
     assert!(read.load(SeqCst) as usize * PAGE > FREE / 4, "the snapshot used its share of the disk");
     source.write(100);
     follow(a.as_mut(), 0, 100).await;
-    assert_eq!(relay.concern(), None);
+    assert_eq!(relay.problem(), None);
     disk.room(Some(10 * FREE));
     until("a snapshot is complete", || !whole(&disk).is_empty()).await;
     relay.stop().await.unwrap();
@@ -110,7 +110,7 @@ async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
     let mut a = stream(&relay, "a", 0).await;
     disk.room(Some(20_000));
     source.write(300);
-    until("the status says that there is no room", || relay.concern().is_some()).await;
+    until("the status says that there is no room", || relay.problem().is_some()).await;
     let mut late = stream(&relay, "late", 0).await;
     tokio::join!(follow(a.as_mut(), 0, 300), follow(late.as_mut(), 0, 300));
     relay.stop().await.unwrap();

@@ -1,13 +1,14 @@
 //! Keeps a fresh snapshot of the source in the journal, from which the state at a later instant can be restored.
 //!
 //! Invariant: a snapshot begins and ends at a head, the newest position of the source. Its pages and the changes
-//! between the two heads together give the state at the second head. None of these changes may be a patch that takes
-//! values from the row of another key, because the pages may have an older or newer version of that row. Reading begins
-//! only after the store shows everything that the journal held when the snapshot began.
+//! between the two heads together give the state at the second head. None of these changes may be a patch that changes
+//! a row's key. Such a patch takes values from the row under the old key, and the pages may have an older or newer
+//! version of that row. Reading begins only after the store shows everything that the journal held when the snapshot
+//! began.
 //!
 //! If the store can be frozen, all pages are from one moment, and the snapshot is consistent at the head right after
-//! that moment. But a table that is emptied later looks empty even in that frozen view. If a key moves, a table is
-//! emptied or the tables change in the meantime, the snapshot may have to start again.
+//! that moment. But a table that is emptied later looks empty even in that frozen view. A snapshot may have to start
+//! again if, while it is taken, a row's key changes, a table is emptied, or the tables change.
 //!
 //! A snapshot holds one page at a time in memory, and reads no faster than the journal writes. It takes less than half
 //! of the disk's free room. If a snapshot fails, the capture continues.
@@ -26,13 +27,15 @@ use crate::pool::Pool;
 use crate::source::Source;
 use crate::store::Store;
 
-/// LIMIT: bytes of a page. Changes share the fsync of a page, so pages are only as large as efficient reading needs.
+/// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
+/// large enough for efficient reading.
 const PAGE_BYTES: usize = 256 << 10;
 /// LIMIT: shortest and longest pause after a snapshot that failed.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
-/// LIMIT: attempts without a pause, if changes at the source keep invalidating the snapshot.
-const AT_ONCE: u32 = 5;
-/// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the clock may be changed.
+/// LIMIT: how many times in a row a snapshot is attempted before a pause, if changes at the source keep invalidating
+/// it.
+const ATTEMPTS: u32 = 5;
+/// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the system clock may jump.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Settings of the journal's snapshots.
@@ -62,26 +65,26 @@ struct Taken {
 }
 
 /// The result of reading the pages of a snapshot.
-enum Read {
+enum Outcome {
     /// All pages are in the journal. The snapshot is consistent at this head.
     Whole(Checkpoint),
-    /// The pages are useless, for this reason. The next attempt may succeed.
-    Void(&'static str),
-}
-
-/// Takes snapshots until the capture ends.
-pub(super) async fn run(snapshotter: Snapshotter) {
-    tokio::select! {
-        biased;
-        () = snapshotter.hub.wait_for_end() => {}
-        () = snapshotter.keep() => {}
-        () = snapshotter.watch() => {}
-    }
+    /// A change at the source has invalidated the pages. The text says which change. The next attempt may succeed.
+    Invalid(&'static str),
 }
 
 impl Snapshotter {
+    /// Takes snapshots until the capture ends.
+    pub(super) async fn run(self) {
+        tokio::select! {
+            biased;
+            () = self.hub.wait_for_end() => {}
+            () = self.keep_fresh() => {}
+            () = self.warn_if_stale() => {}
+        }
+    }
+
     /// Takes a snapshot whenever the newest one is too old.
-    async fn keep(&self) {
+    async fn keep_fresh(&self) {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
         let (mut failures, mut needs) = (0, 0);
         loop {
@@ -109,8 +112,8 @@ impl Snapshotter {
         }
     }
 
-    /// Warns once if there has been no new snapshot for twice `snapshot_every`.
-    async fn watch(&self) {
+    /// Warns once if two `snapshot_every` intervals pass without a new snapshot.
+    async fn warn_if_stale(&self) {
         let (begun, mut warned) = ((self.now)(), false);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -119,8 +122,8 @@ impl Snapshotter {
             if stale && !warned {
                 tracing::warn!(
                     source = self.name,
-                    "the journal has had no new snapshot for twice `snapshot_every`; you can still restore any moment \
-                     since the last one, but that takes longer"
+                    "the journal has had no new snapshot for two `snapshot_every` intervals; you can still restore \
+                     any moment since the last one, but that takes longer"
                 );
             }
             warned = stale;
@@ -137,39 +140,39 @@ impl Snapshotter {
 
     async fn attempt(&self, taken: &mut Taken, needs: u64) -> Result<()> {
         let mut why = "";
-        for _ in 0..AT_ONCE {
+        for _ in 0..ATTEMPTS {
             let begun = Instant::now();
             *taken = Taken::default();
             match self.take(taken, needs).await? {
-                Read::Whole(_) => {
+                Outcome::Whole(_) => {
                     let (Taken { rows, bytes }, source) = (*taken, &self.name);
                     tracing::info!(source, rows, bytes, took = ?begun.elapsed(), "the journal has a new snapshot");
                     return Ok(());
                 }
-                Read::Void(what) => why = what,
+                Outcome::Invalid(what) => why = what,
             }
             tracing::info!(source = self.name, why, "restarting a snapshot for the journal");
         }
-        Err(Error::transient(format!("take a snapshot: {why}, {AT_ONCE} times in a row")))
+        Err(Error::transient(format!("cannot take a snapshot: {ATTEMPTS} attempts failed; last cause: {why}")))
     }
 
-    async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Read> {
+    async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Outcome> {
         let head = self.source.head().await?;
-        self.hub.start_tracking();
-        let snapshot = self.ask(Step::Begin(head, needs)).await?;
+        self.hub.set_tracking(true);
+        let snapshot = self.write_step(Step::Begin(head, needs)).await?;
         let read = self.read(snapshot, taken).await;
-        self.hub.stop_tracking();
+        self.hub.set_tracking(false);
         match &read {
-            Ok(Read::Whole(head)) => self.ask(Step::End(snapshot, head.clone(), true)).await?,
+            Ok(Outcome::Whole(head)) => self.write_step(Step::End(snapshot, head.clone(), true)).await?,
             // If this step cannot be written, the unfinished snapshot does no harm.
-            _ => self.ask(Step::End(snapshot, Checkpoint::default(), false)).await.unwrap_or(snapshot),
+            _ => self.write_step(Step::End(snapshot, Checkpoint::default(), false)).await.unwrap_or(snapshot),
         };
         read
     }
 
     /// Reads all tables and sends their pages to the journal. Returns the head at which the snapshot is consistent,
     /// after the journal has reached that head.
-    async fn read(&self, snapshot: u64, taken: &mut Taken) -> Result<Read> {
+    async fn read(&self, snapshot: u64, taken: &mut Taken) -> Result<Outcome> {
         const MOVED: &str = "the keys of some rows changed during the snapshot";
         // Make the store show everything up to this head. That includes all that the journal held when the snapshot
         // began.
@@ -181,8 +184,8 @@ impl Snapshotter {
         if frozen.is_some() {
             let head = self.source.head().await?;
             self.hub.reach(&head).await?;
-            if self.hub.has_moved() {
-                return Ok(Read::Void(MOVED));
+            if self.hub.moved.get() {
+                return Ok(Outcome::Invalid(MOVED));
             }
             moment = Some(head);
         }
@@ -190,15 +193,15 @@ impl Snapshotter {
         // End the view as soon as possible: until then, the server cannot clean up old rows.
         drop(frozen);
         if self.store.tables().await? != tables {
-            return Ok(Read::Void("tables changed while driftless read them"));
+            return Ok(Outcome::Invalid("tables changed while driftless read them"));
         }
         let head = self.source.head().await?;
         self.hub.reach(&head).await?;
         Ok(match moment {
-            Some(_) if self.hub.has_cleared() => Read::Void("a table was emptied while driftless read it"),
-            Some(moment) => Read::Whole(moment),
-            None if self.hub.has_moved() => Read::Void(MOVED),
-            None => Read::Whole(head),
+            Some(_) if self.hub.cleared.get() => Outcome::Invalid("a table was emptied while driftless read it"),
+            Some(moment) => Outcome::Whole(moment),
+            None if self.hub.moved.get() => Outcome::Invalid(MOVED),
+            None => Outcome::Whole(head),
         })
     }
 
@@ -218,14 +221,14 @@ impl Snapshotter {
                     taken.rows += batch.len() as u64;
                     taken.bytes += batch.bytes() as u64;
                 }
-                self.ask(Step::Page(snapshot, batch)).await?;
+                self.write_step(Step::Page(snapshot, batch)).await?;
             }
         }
         Ok(())
     }
 
-    async fn ask(&self, step: Step) -> Result<u64> {
-        let gone = || Error::transient("take a snapshot: the journal's writer has stopped");
+    async fn write_step(&self, step: Step) -> Result<u64> {
+        let gone = || Error::transient("cannot take a snapshot: the journal's writer has stopped");
         let (answer, answered) = oneshot::channel();
         self.requests.send(Request::Step(step, answer)).map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
 
-use super::tests::{LONG, Numbers, at, number, partition, pool, stream, take, until, wanted};
+use super::tests::{LONG, Numbers, at, number, partition, pool, settings, stream, take, until};
 use super::*;
 use crate::journal::faulty::Faulty;
 use crate::journal::tests::{place, put};
-use crate::journal::{Eviction, Given, Note, Reader, snapshots};
+use crate::journal::{Eviction, Fetched, Note, Reader, snapshots};
 use crate::model::{Batch, Position, Table};
 use crate::store::{Range, Store};
 
@@ -121,7 +121,7 @@ const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
 
 fn relay(source: &Numbers, disk: &Faulty, store: Arc<dyn Store>, now: fn() -> Micros) -> Arc<Relay> {
     let snapshots = Some(Snapshots { store, every: HOUR });
-    Relay::new(Arc::new(source.clone()), Wanted { snapshots, now, ..wanted(disk, Ack::Sink, &["a"]) })
+    Relay::new(Arc::new(source.clone()), RelaySettings { snapshots, now, ..settings(disk, Ack::Sink, &["a"]) })
 }
 
 pub(super) fn whole(disk: &Faulty) -> Vec<Snapshot> {
@@ -138,13 +138,13 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
     while ended.is_none() {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Given::Page(id) if id == snapshot.id => {
+            Fetched::Page(id) if id == snapshot.id => {
                 map.extend(batch.rows().map(|row| (text(row.key), text(row.body))));
             }
-            Given::Note(Note::Ended { snapshot: id, head, whole: true, .. }) if id == snapshot.id => {
+            Fetched::Note(Note::Ended { snapshot: id, head, whole: true, .. }) if id == snapshot.id => {
                 ended = Some(number(&head));
             }
-            Given::End => panic!("the snapshot must end"),
+            Fetched::End => panic!("the snapshot must end"),
             _ => {}
         }
     }
@@ -152,7 +152,7 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Given::Run => {
+            Fetched::Run => {
                 for row in batch.rows() {
                     map.insert(text(row.key), text(row.body));
                     let at: u64 = text(row.body).strip_prefix("value-").unwrap().parse().unwrap();
@@ -162,7 +162,7 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
                     }
                 }
             }
-            Given::End => return compared,
+            Fetched::End => return compared,
             _ => {}
         }
     }
@@ -175,10 +175,10 @@ pub(super) fn notes(disk: &Faulty) -> Vec<String> {
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Given::Note(Note::Began { snapshot, .. }) => words.push(format!("began {snapshot}")),
-            Given::Note(Note::Ended { snapshot, whole, .. }) => words.push(format!("ended {snapshot} {whole}")),
-            Given::Note(Note::Gap { .. }) => words.push("gap".into()),
-            Given::End => return words,
+            Fetched::Note(Note::Began { snapshot, .. }) => words.push(format!("began {snapshot}")),
+            Fetched::Note(Note::Ended { snapshot, whole, .. }) => words.push(format!("ended {snapshot} {whole}")),
+            Fetched::Note(Note::Gap { .. }) => words.push("gap".into()),
+            Fetched::End => return words,
             _ => {}
         }
     }
@@ -297,8 +297,8 @@ async fn snapshot_of_a_view_is_valid_from_its_start() {
     let mut reader = crate::journal::Reader::at_beginning(folder, Keys::default()).unwrap();
     let ended = loop {
         match reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap() {
-            Given::Note(Note::Ended { head, .. }) => break number(&head),
-            Given::End => panic!("the journal must contain the end of the snapshot"),
+            Fetched::Note(Note::Ended { head, .. }) => break number(&head),
+            Fetched::End => panic!("the journal must contain the end of the snapshot"),
             _ => {}
         }
     };
@@ -326,9 +326,9 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
         Ok(tail) => drop(tail),
         Err(error) => assert!(error.fault() == Fault::Transient && reached.load(SeqCst), "{error}"),
     }
-    until("the status reports a concern", || a.concern().is_some()).await;
+    until("the status reports a problem", || a.problem().is_some()).await;
     disk.room(None);
-    until("the concern is over, and a snapshot is complete", || a.concern().is_none() && whole(&disk).len() == 1).await;
+    until("the problem is gone, and a snapshot is complete", || a.problem().is_none() && whole(&disk).len() == 1).await;
     first.stop().await.unwrap();
     // The snapshot that was under way was given up.
     assert_eq!(notes(&disk), ["began 1", "began 2", "ended 2 true"]);
@@ -378,7 +378,7 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
     let snapshots =
         Some(Snapshots { store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))), every: HOUR });
     let retention = Retention { bytes: 5000, age: 1_000_000, outrun: Eviction::All };
-    let wanted = Wanted { snapshots, retention, ..wanted(&disk, Ack::Sink, &["a"]) };
+    let settings = RelaySettings { snapshots, retention, ..settings(&disk, Ack::Sink, &["a"]) };
     // An absent destination needs most of the room that the journal may use.
     crate::journal::Cursor::new("a", 1, 1).write(&disk).unwrap();
     let before = Writer::open(Arc::new(disk.clone()), Options::new("numbers")).unwrap().0;
@@ -390,7 +390,7 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
     }
     drop(before);
     source.write(100);
-    let relay = Relay::new(Arc::new(source.clone()), wanted);
+    let relay = Relay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 100).await;
     source.write(3);
     take(a.as_mut(), 100, 103).await;
@@ -405,14 +405,14 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(5);
     let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
-    let wanted = Wanted {
+    let settings = RelaySettings {
         snapshots: Some(Snapshots { store, every: HOUR }),
         now: || NOW.load(SeqCst),
         retention: Retention { bytes: u64::MAX, age: PERIOD + PERIOD / 2, outrun: Eviction::All },
         options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
-        ..wanted(&disk, Ack::Sink, &["a"])
+        ..settings(&disk, Ack::Sink, &["a"])
     };
-    let relay = Relay::new(Arc::new(source.clone()), wanted);
+    let relay = Relay::new(Arc::new(source.clone()), settings);
     let mut from = 5;
     for period in 0..5 {
         NOW.store(1 + period * (PERIOD + 1), SeqCst);

@@ -29,7 +29,7 @@ pub(super) struct State {
     /// The positions at which tails were opened.
     pub(super) opened: Vec<u64>,
     failing: bool,
-    pub(super) strained: bool,
+    pub(super) is_near_limit: bool,
     /// Changes after this number are held back.
     pub(super) held: Option<u64>,
     /// The numbers of the patches that take the rest of their row from another key.
@@ -82,7 +82,7 @@ impl Numbers {
 }
 
 impl Source for Numbers {
-    crate::without!(repin, kept, keep, concern);
+    crate::without!(repin, kept, keep, problem);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(at(*self.0.head.borrow())) })
@@ -104,8 +104,8 @@ impl Source for Numbers {
         })
     }
 
-    fn strained(&self) -> bool {
-        self.with(|state| state.strained)
+    fn is_near_limit(&self) -> bool {
+        self.with(|state| state.is_near_limit)
     }
 }
 
@@ -156,12 +156,12 @@ impl Tail for Counting {
 }
 
 fn relay(source: &Numbers, disk: &Faulty, ack: Ack, names: &[&str]) -> Arc<Relay> {
-    Relay::new(Arc::new(source.clone()), wanted(disk, ack, names))
+    Relay::new(Arc::new(source.clone()), settings(disk, ack, names))
 }
 
-pub(super) fn wanted(disk: &Faulty, ack: Ack, names: &[&str]) -> Wanted {
+pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    Wanted {
+    RelaySettings {
         name: "numbers".into(),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         ack,
@@ -396,13 +396,13 @@ async fn full_disk_pauses_reading_until_there_is_room() {
     take(tail.as_mut(), 0, 1).await;
     disk.room(Some(0));
     source.write(1000);
-    until("the status reports a concern", || a.concern().is_some()).await;
+    until("the status reports a problem", || a.problem().is_some()).await;
     let more = tokio::time::timeout(Duration::from_millis(300), take(tail.as_mut(), 1, 1001)).await;
     assert!(more.is_err(), "a change must not be returned before it can be written");
     tail.release(&at(1)).await.unwrap();
     assert!(source.with(|state| state.released) <= 1);
     disk.room(None);
-    until("the concern is over", || a.concern().is_none()).await;
+    until("the problem is gone", || a.problem().is_none()).await;
     drop(tail);
     let mut tail = a.tail(&at(1), &pool()).await.unwrap();
     take(tail.as_mut(), 1, 1001).await;
@@ -417,7 +417,7 @@ async fn strained_source_is_released_by_the_journal() {
     take(a.as_mut(), 0, 20).await;
     a.release(&at(20)).await.unwrap();
     assert_eq!(source.with(|state| state.released), 0, "the source must wait for the second destination");
-    source.with(|state| state.strained = true);
+    source.with(|state| state.is_near_limit = true);
     until("the journal has taken over", || source.with(|state| state.released == 20)).await;
 }
 
@@ -512,8 +512,8 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     // The frames are small, and little memory is left for them, so that every code path runs.
     let options = || Options { frame_bytes: 300, waiting_bytes: 4000, ..Options::new("numbers") };
-    let wanted = Wanted { options: Box::new(options), ..wanted(&disk, Ack::Sink, &["a", "b"]) };
-    let relay = Relay::new(Arc::new(source.clone()), wanted);
+    let settings = RelaySettings { options: Box::new(options), ..settings(&disk, Ack::Sink, &["a", "b"]) };
+    let relay = Relay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     let (mut a_has, mut b_has) = (0, 0);
@@ -542,7 +542,7 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_reads_from_a_slow_disk_still_advance() {
     let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = Relay::new(Arc::new(source.clone()), wanted(&disk, Ack::Sink, &["a", "b"]));
+    let relay = Relay::new(Arc::new(source.clone()), settings(&disk, Ack::Sink, &["a", "b"]));
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     source.write(3);

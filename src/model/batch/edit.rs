@@ -14,7 +14,7 @@ pub enum Edit {
     Keep,
     /// Replaces those parts of the change that are set in the [`Draft`].
     Draft,
-    /// Turns the change into the removal of its key, or of the draft's key if it has one.
+    /// Turns the change into a delete. If the [`Draft`] sets a new key, that key is deleted.
     Remove,
     /// Leaves the change out.
     LeaveOut,
@@ -93,9 +93,9 @@ impl Batch {
     /// last remaining change. Only for rows of a scan, whose positions are keys and not counts.
     pub fn forget_left_out(&mut self) -> u64 {
         let marks = &mut self.buffers.marks;
-        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "changes must stay if positions are counts");
+        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "cannot remove changes: positions count them");
         let before = self.buffers.changes.len();
-        let (mut kept, mut behind) = (0, 0);
+        let (mut kept, mut trailing) = (0, 0);
         let mut of_mark = marks.iter_mut().peekable();
         let mut index = 0;
         self.buffers.changes.retain(|change| {
@@ -104,31 +104,31 @@ impl Batch {
             }
             index += 1;
             let keep = change.op != Op::Delete || !change.fresh || !change.key.is_empty();
-            (kept, behind) = if keep { (kept + 1, 0) } else { (kept, behind + 1) };
+            (kept, trailing) = if keep { (kept + 1, 0) } else { (kept, trailing + 1) };
             keep
         });
         of_mark.for_each(|mark| mark.changes = kept);
         self.forgotten += (before - kept) as u64;
-        behind
+        trailing
     }
 
-    /// Returns how many changes were left out and then removed.
+    /// Returns how many changes a filter left out and [`Batch::forget_left_out`] then removed.
     pub fn forgotten(&self) -> u64 {
         self.forgotten
     }
 
     /// Moves the end of a page back to its last remaining change. Otherwise the page's position would contain the key
-    /// of a change that was left out. `behind` is the number of left-out changes after the last remaining one. The next
-    /// page reads and counts them again. The page must have a change.
-    pub fn end_with_last_change(&mut self, behind: u64) {
-        self.forgotten -= behind;
+    /// of a change that was left out. `trailing` is the number of left-out changes after the last remaining one. The
+    /// next page reads and counts them again. The page must have a change.
+    pub fn end_with_last_change(&mut self, trailing: u64) {
+        self.forgotten -= trailing;
         let last = self.position(self.len() - 1);
         if let Some(mark) = self.buffers.marks.last_mut().filter(|mark| mark.upto > last) {
             mark.upto = last;
         }
     }
 
-    /// Removes the marks of a page without changes, so that a scan by key can fill it with the next rows.
+    /// Clears the marks of this page, which must have no changes. A scan by key can then reuse it for the next rows.
     pub fn unmark(&mut self) {
         assert!(self.is_empty(), "a batch must have no changes when `unmark` is called");
         self.buffers.marks.clear();
@@ -136,8 +136,8 @@ impl Batch {
         self.steps = Steps::Key;
     }
 
-    /// Keeps the positions of a scan by key, even if an edit changes a key: the old keys become the cursors of the
-    /// changes.
+    /// In a scan by key, copies each change's key into its cursor. The position then comes from the cursor, so editing
+    /// the key does not change it.
     fn carry_cursors(&mut self) {
         if self.steps == Steps::Key {
             for change in &mut self.buffers.changes {
@@ -172,7 +172,7 @@ impl Batch {
         }
     }
 
-    /// Removes the bytes from the arena that no change refers to any more.
+    /// Rebuilds the arena with only the bytes that changes still refer to.
     fn compact(&mut self) {
         let old = &self.buffers.arena;
         let mut arena = Vec::with_capacity(old.len());
@@ -294,9 +294,9 @@ mod tests {
             }
             let out = |row: Row<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
             page.edit(|row, _| Ok(if out(row) { Edit::LeaveOut } else { Edit::Keep })).unwrap();
-            let behind = page.forget_left_out();
+            let trailing = page.forget_left_out();
             assert_eq!(page.forgotten(), left_out.len() as u64);
-            page.end_with_last_change(behind);
+            page.end_with_last_change(trailing);
             let keys: Vec<_> = page.rows().map(|row| std::str::from_utf8(row.key).unwrap()).collect();
             let passed = left_out.iter().filter(|key| **key < upto).count() as u64;
             assert_eq!((keys.as_slice(), page.forgotten()), (kept, passed));

@@ -3,24 +3,25 @@
 //! The response to a wrong signature quotes the request, including its session token. So errors show only the HTTP
 //! status and the error code of a response.
 
-use crate::aws::fault::{behind, chain};
+use crate::aws::fault::{chain, find_cause};
 use crate::error::{Error, Fault};
 
 /// The error code for a bucket that does not exist.
 pub(super) const NO_BUCKET: &str = "NoSuchBucket";
 
-/// The text before the HTTP status in an error of `object_store`, which has no public type for it.
+/// The text that precedes the HTTP status in an error message of `object_store`. The crate has no public type that
+/// holds the status.
 const STATUS: &str = "status code: ";
 
-/// Translates an error of `object_store`. `attempt` says what was being done.
+/// Translates an error of `object_store`. `attempt` is a verb phrase, such as `read s3://bucket/a`.
 pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
-    if let Some(ours) = behind::<Error>(error) {
-        return Error::new(ours.fault(), format!("{attempt}: {ours}"));
+    if let Some(ours) = find_cause::<Error>(error) {
+        return Error::new(ours.fault(), format!("cannot {attempt}: {ours}"));
     }
     let cause = chain(error).last().map(ToString::to_string).unwrap_or_default();
     let status = cause.split_once(STATUS).and_then(|(_, rest)| rest.get(..3)?.parse().ok());
     match status {
-        None if !cause.contains('<') => Error::transient(format!("{attempt}: {cause}")),
+        None if !cause.contains('<') => Error::transient(format!("cannot {attempt}: {cause}")),
         status => from_response(attempt, status.unwrap_or(200), &cause),
     }
 }
@@ -29,9 +30,10 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
 pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
     let code = code.filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    let (fault, what) = match (status, code.unwrap_or_default()) {
+    let code = code.unwrap_or_default();
+    let (fault, what) = match (status, code) {
         (_, NO_BUCKET | "ContainerNotFound") => {
-            return Error::refused(format!("{attempt}: the bucket does not exist; check `uri`")).with_code(NO_BUCKET);
+            return Error::refused("the bucket does not exist; check `uri`").during(attempt).with_code(NO_BUCKET);
         }
         (_, "BucketAlreadyExists") => (Fault::Config, "another account has a bucket of this name; choose another one"),
         (301, _) | (_, "AuthorizationHeaderMalformed") => {
@@ -44,12 +46,12 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
         (403, _) => {
             (Fault::Refused, "a permission is missing; for AWS, `driftless check --print-iam` prints the policy")
         }
-        (404 | 412, _) => (Fault::PositionLost, "the object or its upload has changed or is gone"),
+        (404 | 412, _) => (Fault::PositionLost, "the object has changed or is gone, or its upload is gone"),
         (429 | 503, _) => (Fault::Transient, "the store is overloaded; if that lasts, lower `parallel`"),
         _ => (Fault::Transient, "the store refuses the request"),
     };
-    let code = code.unwrap_or_default();
-    Error::new(fault, format!("{attempt}: {what} ({})", format!("HTTP {status} {code}").trim_end())).with_code(code)
+    let response = format!("HTTP {status} {code}");
+    Error::new(fault, format!("cannot {attempt}: {what} ({})", response.trim_end())).with_code(code)
 }
 
 #[cfg(test)]
@@ -62,7 +64,7 @@ mod tests {
                     <CanonicalRequest>x-amz-security-token:planted-token</CanonicalRequest></Error>";
         let error = translated("read a", &object_store::Error::Generic { store: "S3", source: said.into() });
         assert_eq!(error.fault(), Fault::Refused);
-        let expected = "read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
+        let expected = "cannot read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
         assert_eq!(error.to_string(), expected);
     }
 }

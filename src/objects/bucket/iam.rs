@@ -4,16 +4,17 @@ use serde_json::{Value, json};
 
 use crate::aws::partition;
 use crate::model::Finding;
-use crate::objects::settings::{Place, S3, Settings};
+use crate::objects::settings::{Location, S3, Settings};
 
 /// The program that needs access to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
-    /// driftless, at the source.
+    /// driftless, when the bucket is its source.
     Reader,
-    /// driftless, at the destination.
+    /// driftless, when the bucket is its destination.
     Writer,
-    /// An auth server, after a promotion. Source: "S3" in Teleport's reference of storage backends.
+    /// An auth server that uses the bucket after a promotion. Its permissions come from the section "S3" in Teleport's
+    /// reference of storage backends.
     AuthServer,
 }
 
@@ -23,7 +24,7 @@ fn arn(bucket: &S3) -> String {
 
 /// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
 pub fn policy(side: &Settings, user: User) -> Option<Value> {
-    let Place::S3(bucket) = &side.place else { return None };
+    let Location::S3(bucket) = &side.location else { return None };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
         User::Reader => (&[], &[]),
         User::Writer => {
@@ -54,7 +55,7 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
 /// Returns a note with the replication rule that copies `source` to `sink` without driftless. Returns `None` if S3
 /// cannot do that: both must be buckets of AWS, with the same prefix.
 pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
-    let (Place::S3(from), Place::S3(to)) = (&source.place, &sink.place) else { return None };
+    let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else { return None };
     if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {
         return None;
     }
@@ -68,7 +69,7 @@ pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
     let what = "S3 can copy new objects without driftless; prefer that if minutes of lag are acceptable, and existing \
                 objects need no copy";
     let rule = rule.to_string().replace('\'', r"'\''");
-    let mend =
+    let advice =
         format!("aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'", from.bucket);
-    Some(Finding { mend, ..Finding::note(what) })
+    Some(Finding { advice, ..Finding::note(what) })
 }

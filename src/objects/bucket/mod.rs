@@ -25,11 +25,12 @@ use self::fault::{NO_BUCKET, translated};
 use crate::error::{Error, Result};
 use crate::model::Finding;
 use crate::objects::layout::{Layout, from_azure, in_azure};
-use crate::objects::settings::{Place, Settings};
+use crate::objects::settings::{Location, Settings};
 use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
 
-/// LIMIT: how long a request may take. A part of 8 MiB then needs 70 KiB a second.
+/// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
+/// second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that driftless needs of a client of `object_store`.
@@ -55,7 +56,8 @@ fn options() -> ClientOptions {
     ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(true)
 }
 
-/// LIMIT: retries of one request, which take some seconds. After that the pass fails, and the status shows the error.
+/// LIMIT: how often a request is retried. All retries together take some seconds. After the last one, the pass fails
+/// and the status shows the error.
 fn retries() -> RetryConfig {
     RetryConfig { max_retries: 4, retry_timeout: Duration::from_secs(20), ..RetryConfig::default() }
 }
@@ -73,10 +75,11 @@ impl Bucket {
 
     async fn connect(&self) -> Result<Clients> {
         // Drop the library's error, because it may quote a file with a private key.
-        let unusable = |_| Error::config(format!("open {}: its credentials cannot be read; check them", self.settings));
-        let client: Arc<dyn Client> = match &self.settings.place {
-            Place::S3(bucket) => return s3::connect(bucket).await,
-            Place::Gcs { bucket, credentials, endpoint } => {
+        let unusable =
+            |_| Error::config(format!("cannot open {}: its credentials are unreadable; check them", self.settings));
+        let client: Arc<dyn Client> = match &self.settings.location {
+            Location::S3(bucket) => return s3::connect(bucket).await,
+            Location::Gcs { bucket, credentials, endpoint } => {
                 let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
                 if let Some(file) = credentials {
                     builder = builder.with_service_account_path(file);
@@ -86,18 +89,18 @@ impl Bucket {
                 }
                 Arc::new(builder.with_client_options(options()).with_retry(retries()).build().map_err(unusable)?)
             }
-            Place::Azure { account, endpoint, container } => {
+            Location::Azure { account, endpoint, container } => {
                 let builder = MicrosoftAzureBuilder::from_env().with_account(account).with_endpoint(endpoint.clone());
                 let builder = builder.with_container_name(container).with_client_options(options());
                 Arc::new(builder.with_retry(retries()).build().map_err(unusable)?)
             }
-            Place::Folder(_) => return Err(Error::bug("open a bucket: the side is a folder")),
+            Location::Folder(_) => return Err(Error::bug("cannot open a bucket: the side is a folder")),
         };
         Ok(Clients { client, s3: None })
     }
 
     fn has_azure_names(&self) -> bool {
-        matches!(self.settings.place, Place::Azure { .. }) && self.settings.layout == Layout::Recordings
+        matches!(self.settings.location, Location::Azure { .. }) && self.settings.layout == Layout::Recordings
     }
 
     /// Returns the key that an object has in the bucket.
@@ -153,7 +156,7 @@ fn is_created<T>(answer: object_store::Result<T>) -> object_store::Result<bool> 
 
 impl Objects for Bucket {
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>> {
-        // Begin with the group of `after`: the other side may have listed that group in another order.
+        // List the whole group of `after` again: the other side may order the objects of that group differently.
         let after = self.settings.layout.group(after).trim_end_matches('.');
         let from = after.char_indices().last().map(|(last, _)| self.key(&after[..last]));
         let named = move |object: Object| {
@@ -181,10 +184,8 @@ impl Objects for Bucket {
             };
             let bytes = self.send("read", &object.name, get).await?;
             if bytes.len() as u64 != length {
-                return Err(Error::transient(format!(
-                    "read {}/{}: the response is truncated",
-                    self.settings, object.name
-                )));
+                let (side, name) = (&self.settings, &object.name);
+                return Err(Error::transient(format!("cannot read {side}/{name}: the response is truncated")));
             }
             Ok(bytes)
         })
@@ -227,9 +228,9 @@ impl Objects for Bucket {
         }))
     }
 
-    /// S3 compares each request's bytes with the SHA-256 in its signature.
+    /// True only for S3, which compares each request's bytes with the SHA-256 in the request's signature.
     fn verifies_uploads(&self) -> bool {
-        matches!(self.settings.place, Place::S3(_))
+        matches!(self.settings.location, Location::S3(_))
     }
 
     fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
@@ -248,10 +249,11 @@ impl Objects for Bucket {
 
     fn make(&self) -> Fut<'_, ()> {
         Box::pin(async {
+            let name = self.settings.to_string();
             match (self.exists().await?, &self.clients().await?.s3) {
                 (true, _) => Ok(()),
-                (false, Some(s3)) => s3.create_bucket(&self.settings.to_string()).await,
-                (false, None) => Err(Error::refused(format!("open {}: it does not exist; create it", self.settings))),
+                (false, Some(s3)) => s3.create_bucket(&name).await,
+                (false, None) => Err(Error::refused(format!("cannot open {name}: it does not exist; create it"))),
             }
         })
     }

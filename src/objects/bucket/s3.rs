@@ -30,8 +30,17 @@ use crate::objects::store::Object;
 
 /// The characters that a signed query must escape.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-/// LIMIT: how long credentials are used before they are loaded again. Temporary credentials last at least 15 minutes.
+/// LIMIT: how long credentials without an expiry time are cached.
 const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
+/// Temporary credentials are reloaded this long before they expire. They last at least 15 minutes.
+const REFRESH_MARGIN: Duration = Duration::from_secs(300);
+/// The shortest time for which credentials are cached. Without it, each request would reload credentials that expire
+/// soon.
+const MIN_CREDENTIALS_TTL: Duration = Duration::from_secs(6);
+/// LIMIT: how long the provider of credentials may take to answer.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(60);
+/// LIMIT: the longest pause before a retry of a request.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// The id of a version that was written while the bucket kept no versions.
 const UNVERSIONED: &str = "null";
 
@@ -54,7 +63,8 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
     let found = aws::find(&account).await?;
     let region = found.region().map(ToString::to_string).unwrap_or_default();
     let url = address(bucket, &region, aws::endpoint(&found, &account, bucket.endpoint.as_ref(), "S3")?);
-    let unusable = || Error::config(format!("open bucket {name}: check its `endpoint`, `region` and `sse_kms_key`"));
+    let unusable =
+        || Error::config(format!("cannot open bucket {name}: check its `endpoint`, `region` and `sse_kms_key`"));
     // The library panics on an address that it cannot parse.
     url::Url::parse(&url).ok().and(url.parse::<hyper::Uri>().ok()).ok_or_else(unusable)?;
     let provider = found.credentials_provider().ok_or_else(unusable)?;
@@ -80,7 +90,7 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
 /// Returns the address of a bucket.
 fn address(bucket: &S3, region: &str, endpoint: Option<String>) -> String {
     let name = &bucket.bucket;
-    // The certificates of AWS do not cover a host name with further dots.
+    // If the bucket's name has a dot, put it in the path: the TLS certificates of AWS do not cover such a host name.
     let is_in_host = if endpoint.is_some() { bucket.is_virtual_host } else { !name.contains('.') };
     let endpoint = endpoint.unwrap_or_else(|| {
         let service = if bucket.is_fips { "s3-fips" } else { "s3" };
@@ -108,14 +118,13 @@ impl CredentialProvider for Credentials {
             return Ok(Arc::clone(credential));
         }
         let failed = |error: Error| object_store::Error::Generic { store: "S3", source: error.into() };
-        let new = tokio::time::timeout(CREDENTIALS_TTL, self.provider.provide_credentials()).await;
-        let new = new.map_err(|_| failed(Error::transient("load credentials: their provider does not answer")))?;
+        let new = tokio::time::timeout(PROVIDER_TIMEOUT, self.provider.provide_credentials()).await;
+        let new = new.map_err(|_| failed(Error::transient("cannot load credentials: their provider timed out")))?;
         let new = new.map_err(|error| failed(of_credentials("load credentials", "none are available now", &error)))?;
-        let until =
-            new.expiry().and_then(|expiry| expiry.checked_sub(5 * CREDENTIALS_TTL)).unwrap_or(now + CREDENTIALS_TTL);
+        let until = new.expiry().and_then(|expiry| expiry.checked_sub(REFRESH_MARGIN)).unwrap_or(now + CREDENTIALS_TTL);
         let (key_id, secret_key) = (new.access_key_id().to_owned(), new.secret_access_key().to_owned());
         let credential = Arc::new(AwsCredential { key_id, secret_key, token: new.session_token().map(str::to_owned) });
-        Ok(Arc::clone(&loaded.insert((credential, until.max(now + CREDENTIALS_TTL / 10))).0))
+        Ok(Arc::clone(&loaded.insert((credential, until.max(now + MIN_CREDENTIALS_TTL))).0))
     }
 }
 
@@ -161,8 +170,7 @@ impl Requests {
     async fn send(&self, attempt: &str, method: Method, query: &[(&str, &str)], body: &str) -> Result<String> {
         let query = query.iter().map(|(key, value)| format!("{key}={}", utf8_percent_encode(value, ESCAPED)));
         let uri = format!("{}?{}", self.url, query.collect::<Vec<_>>().join("&"));
-        let (mut backoff, begun) =
-            (Backoff::new(Duration::from_millis(100), CREDENTIALS_TTL), tokio::time::Instant::now());
+        let (mut backoff, begun) = (Backoff::new(Duration::from_millis(100), MAX_PAUSE), tokio::time::Instant::now());
         for _ in 0..retries().max_retries {
             match self.send_once(attempt, &method, uri.trim_end_matches('?'), body).await {
                 Err(error) if error.fault().is_transient() && begun.elapsed() < retries().retry_timeout => {
@@ -186,13 +194,13 @@ impl Requests {
             }
         }
         let request = request.body(body.to_owned().into());
-        let mut request = request.map_err(|_| Error::transient(format!("{attempt}: the request is too long")))?;
+        let mut request = request.map_err(|_| Error::transient(format!("cannot {attempt}: the URL is too long")))?;
         let credential = self.create_only.credentials().get_credential().await.map_err(failed)?;
         AwsAuthorizer::new(&credential, "s3", &self.region).try_authorize(&mut request, None).map_err(failed)?;
-        let silent = |error| Error::transient(format!("{attempt} at {}: {}", self.url, root_cause(&error)));
-        let answer = self.http.execute(request).await.map_err(silent)?;
+        let no_answer = |error| Error::transient(format!("cannot {attempt} at {}: {}", self.url, root_cause(&error)));
+        let answer = self.http.execute(request).await.map_err(no_answer)?;
         let status = answer.status();
-        let text = String::from_utf8_lossy(&answer.into_body().bytes().await.map_err(silent)?).into_owned();
+        let text = String::from_utf8_lossy(&answer.into_body().bytes().await.map_err(no_answer)?).into_owned();
         if status.is_success() { Ok(text) } else { Err(from_response(attempt, status.as_u16(), &text)) }
     }
 
@@ -221,13 +229,9 @@ impl Requests {
                 let text = self.send(&attempt, Method::GET, &query, "").await?;
                 let page: Page = quick_xml::de::from_str(&text).unwrap_or_default();
                 let next = (page.next_key_marker, page.next_version_id_marker);
-                if page
-                    .is_truncated
-                    .is_none_or(|is_truncated| is_truncated && (next.0.is_empty() || next == (key, version)))
-                {
-                    return Err(Error::transient(format!(
-                        "{attempt}: the response is not a version list; check `uri`"
-                    )));
+                let is_stuck = next.0.is_empty() || next == (key, version);
+                if page.is_truncated.is_none_or(|is_truncated| is_truncated && is_stuck) {
+                    return Err(Error::transient("the response is not a version list; check `uri`").during(&attempt));
                 }
                 let mut objects = oldest(page.version, &mut pending);
                 let more = (page.is_truncated == Some(true)).then(|| (next.0, next.1, pending.take()));

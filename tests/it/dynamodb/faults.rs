@@ -34,7 +34,7 @@ async fn fail(server: &'static Dynamo, operation: &'static str, fault: &'static 
     blocking(move || server.service.simulate("script", &json!({"rules": [rule]}))).await;
 }
 
-async fn heal(server: &'static Dynamo) {
+async fn resync(server: &'static Dynamo) {
     blocking(move || server.service.simulate("script", &json!({"rules": [], "clear": true}))).await;
 }
 
@@ -93,7 +93,7 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     sent.abort();
-    heal(server).await;
+    resync(server).await;
     writer.commit(first).await.expect("the commit was applied");
     // The next commit is applied once.
     writer.commit(commit(2, &[(Op::Put, "/k", row(b"2", None)), (Op::Delete, "/gone", vec![])])).await.unwrap();
@@ -107,7 +107,7 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     sent.abort();
     // A request that is still in flight may be applied as soon as the fault ends.
     assert_eq!(number().await, 2);
-    heal(server).await;
+    resync(server).await;
     writer.commit(third).await.unwrap();
     assert_eq!(number().await, 3);
     let wanted = [
@@ -306,7 +306,7 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
         writer.commit(commit(1, &[(Op::Put, "/k", row(b"1", None))])).await.unwrap();
-        sink.beat(&StreamId::new(name), 0, record.epoch).await.unwrap();
+        sink.heartbeat(&StreamId::new(name), 0, record.epoch).await.unwrap();
     }
     let left = async || {
         let ours = ours.clone();

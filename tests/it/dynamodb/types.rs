@@ -202,8 +202,8 @@ async fn every_update_is_copied_as_the_whole_item() {
             lane: 0,
             owner: Owner("test".into()),
             scope,
-            seen: None,
-            still: None,
+            seen_epoch: None,
+            seen_commit: None,
             foreign: false,
         };
         let (_, mut writer) = sink.claim(&claim).await.unwrap();

@@ -14,10 +14,10 @@ use serde_json::json;
 use crate::support::boto::{name, server, value};
 use crate::support::teleport::now_us;
 
-pub fn claim(stream: &str, seen: Option<u64>) -> Claim {
+pub fn claim(stream: &str, seen_epoch: Option<u64>) -> Claim {
     let scope = Scope { layout: "teleport".into(), extent: String::new(), lanes: 1 };
     let (stream, owner) = (StreamId::new(stream), Owner("test".into()));
-    Claim { stream, lane: 0, owner, scope, seen, still: None, foreign: false }
+    Claim { stream, lane: 0, owner, scope, seen_epoch, seen_commit: None, foreign: false }
 }
 
 fn sink(table: &str) -> DynamoSink {
@@ -210,9 +210,9 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
     let table = name("raced");
     let first = sink(&table);
     first.claim(&claim("raced", None)).await.unwrap();
-    for seen in 1..6 {
+    for seen_epoch in 1..6 {
         let (one, two) = (sink(&table), sink(&table));
-        let wanted = claim("raced", Some(seen));
+        let wanted = claim("raced", Some(seen_epoch));
         let (a, b) = tokio::join!(one.claim(&wanted), two.claim(&wanted));
         let taken = [a.map(|claimed| claimed.0), b.map(|claimed| claimed.0)];
         let won = taken.iter().filter(|taken| taken.is_ok()).count();
@@ -220,6 +220,6 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
         assert_eq!(lost.fault(), Fault::Fenced, "{lost}");
         let record = first.inspect(&StreamId::new("raced")).await.unwrap().unwrap();
-        assert_eq!(record.lanes[0].epoch, seen + 1);
+        assert_eq!(record.lanes[0].epoch, seen_epoch + 1);
     }
 }

@@ -741,7 +741,7 @@ fn another_cluster_is_resynced_after_a_restart() {
     case.site.configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
     let program = case.site.start("run", &[]);
     until("the copy is resynced", || case.has("/only/second") && !case.has("/only/first"));
-    assert!(case.site.log().contains("it is another cluster than before"), "{}", case.site.log());
+    assert!(case.site.log().contains("not the cluster that was copied"), "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     first.stop();
     second.stop();

@@ -86,7 +86,7 @@ async fn no_head_is_reported_before_overdue_leases_are_read_again() {
     server.put(&format!("{prefix}one"), "1");
     let held = tail.next().await.unwrap();
     server.put(&format!("{prefix}two"), "2");
-    until("a lease is overdue", || source.concern().is_some());
+    until("a lease is overdue", || source.problem().is_some());
     let mut head = pin!(source.head());
     assert!(timeout(Duration::from_millis(500), &mut head).await.is_err(), "the head must wait for the overdue lease");
     drop(held);

@@ -39,20 +39,20 @@ impl Rig {
         StreamId::new(self.prefix.trim_matches('/'))
     }
 
-    fn asking(&self, seen: Option<u64>) -> Claim {
+    fn asking(&self, seen_epoch: Option<u64>) -> Claim {
         Claim {
             stream: self.stream(),
             lane: 0,
             owner: Owner("test".into()),
             scope: Scope { layout: "teleport sqlite etcd".into(), extent: "all".into(), lanes: 1 },
-            seen,
-            still: None,
+            seen_epoch,
+            seen_commit: None,
             foreign: false,
         }
     }
 
-    async fn claim(&self, seen: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
-        self.sink.claim(&self.asking(seen)).await.unwrap()
+    async fn claim(&self, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
+        self.sink.claim(&self.asking(seen_epoch)).await.unwrap()
     }
 
     fn keys(&self, server: &Etcd) -> BTreeSet<String> {
@@ -94,8 +94,8 @@ fn puts(rows: &[(String, Vec<u8>)]) -> Vec<Change<'_>> {
     rows.iter().map(|(key, value)| (Op::Put, key.as_str(), &value[..], None)).collect()
 }
 
-async fn refused(rig: &Rig, seen: Option<u64>) -> Error {
-    rig.sink.claim(&rig.asking(seen)).await.map(drop).unwrap_err()
+async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
+    rig.sink.claim(&rig.asking(seen_epoch)).await.map(drop).unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -43,7 +43,7 @@ struct Tally {
     /// Losses without a gap for any sink: the data was cut off and read again from the source.
     read_again: u32,
     /// Losses that caused a gap for at least one sink.
-    healed: u32,
+    resynced: u32,
     /// Losses of data that no sink needed.
     needless: u32,
     /// How often a pipeline reported a gap when queried. Readiness must be off each time.
@@ -133,14 +133,14 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible; {}", case.tail());
         caught.push(seen.versions.iter().filter(|version| **version > before).count());
     }
-    let Tally { kills, harms, losses, read_again, healed, needless, unready } = &case.tally;
+    let Tally { kills, harms, losses, read_again, resynced, needless, unready } = &case.tally;
     let count: u32 = harms.values().sum();
     figure(
         "4.3",
         "damage",
         format!(
             "{name}, seed {}: {kills} kills, {count} damages {harms:?}, {losses} of them to durable data: \
-             {read_again} read again from the source, {healed} resynced, {needless} not needed by any sink; not \
+             {read_again} read again from the source, {resynced} resynced, {needless} not needed by any sink; not \
              ready in all {unready} checks during a gap; {} and {} of {written} hot versions seen, no key went back, \
              a part of a transaction seen only within gaps ({halves} times), sinks equal source",
             seed(number),
@@ -271,7 +271,7 @@ impl Case {
         }
         self.tally.losses += 1;
         if gaps > 0 {
-            self.tally.healed += 1;
+            self.tally.resynced += 1;
         } else if harm.loss == Loss::Older && !loud {
             self.tally.needless += 1;
         } else {

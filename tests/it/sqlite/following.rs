@@ -196,10 +196,10 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
             for source in [source, restarted] {
                 let pin = source.pin().await.unwrap();
                 assert_eq!(names(&pin), ["2"], "{what}");
-                let mut healed = Followed::from(&source, pin, &pool).await;
+                let mut resynced = Followed::from(&source, pin, &pool).await;
                 write(&backend, "/after", "1");
-                healed.reach(&source.head().await.unwrap()).await;
-                assert_eq!(healed.rows.keys().collect::<Vec<_>>(), ["/after"]);
+                resynced.reach(&source.head().await.unwrap()).await;
+                assert_eq!(resynced.rows.keys().collect::<Vec<_>>(), ["/after"]);
             }
         });
     }
@@ -587,10 +587,10 @@ fn a_backend_without_events_is_followed_by_difference() {
         assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
         let pin = restarted.pin().await.unwrap();
         assert_eq!(names(&pin), ["2"]);
-        let mut healed = Followed::from(&restarted, pin, &pool).await;
+        let mut resynced = Followed::from(&restarted, pin, &pool).await;
         backend.sql("delete from kv where key = '/a'");
-        healed.reach(&restarted.head().await.unwrap()).await;
-        assert_eq!(healed.rows.into_iter().collect::<Vec<_>>(), [("/a".to_owned(), None)]);
+        resynced.reach(&restarted.head().await.unwrap()).await;
+        assert_eq!(resynced.rows.into_iter().collect::<Vec<_>>(), [("/a".to_owned(), None)]);
     });
 }
 

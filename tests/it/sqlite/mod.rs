@@ -132,14 +132,14 @@ async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(Stri
     all
 }
 
-fn claim_of(stream: &str, lane: u16, lanes: u16, seen: Option<u64>) -> Claim {
+fn claim_of(stream: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
     Claim {
         stream: StreamId::new(stream),
         lane,
         owner: Owner("tester".into()),
         scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes },
-        seen,
-        still: None,
+        seen_epoch,
+        seen_commit: None,
         foreign: false,
     }
 }
@@ -447,7 +447,7 @@ fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     let before = listing(&backend.dir);
     let error = runtime().block_on(backend.store().ranges(1)).unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
-    assert!(error.to_string().contains("rolled back when Teleport starts"), "{error}");
+    assert!(error.to_string().contains("to roll it back, start Teleport"), "{error}");
     assert!(listing(&backend.dir) == before, "a source must stay unchanged");
     let sink = backend.sink();
     assert_eq!(runtime().block_on(sink.inspect(&StreamId::new("s"))).unwrap(), None);
@@ -640,7 +640,7 @@ fn check_reports_problems_of_sources_and_sinks() {
     backend.sql(&format!("insert into kv values ('/k', {now}, null, x'', 'r')"));
     let found = check::source(&backend.options()).remove(0);
     assert_eq!(found.level, Level::Warning);
-    assert!(found.what.contains("events_off") && found.mend.contains("events_off: true"), "{found:?}");
+    assert!(found.what.contains("events_off") && found.advice.contains("events_off: true"), "{found:?}");
     // A scan of a large table would block its writer, so the check reads only the last rows.
     backend.sql(
         "with recursive n (i) as (select 1 union all select i + 1 from n where i < 100) \
@@ -667,5 +667,5 @@ fn check_reports_problems_of_sources_and_sinks() {
     let found = levels(check::sink(&risky));
     assert_eq!(found.iter().map(|(level, _)| *level).collect::<Vec<_>>(), [Level::Warning, Level::Error]);
     Command::new("chmod").arg("0644").arg(sink.file()).status().unwrap();
-    assert!(check::sink(&sink.options())[0].mend.starts_with("chmod 0600"));
+    assert!(check::sink(&sink.options())[0].advice.starts_with("chmod 0600"));
 }

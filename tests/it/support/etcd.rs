@@ -294,8 +294,7 @@ impl Etcd {
 
     /// An `etcdctl` command that connects to this member.
     pub fn ctl_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new("etcdctl");
-        command.env_clear().env("PATH", "/usr/bin:/bin").env("ETCDCTL_API", "3");
+        let mut command = etcdctl();
         command.arg("--endpoints").arg(self.url());
         if let Some(certificates) = &self.certificates {
             let file = |name: &str| certificates.folder.join(name);
@@ -445,6 +444,14 @@ fn quoted(bytes: &[u8]) -> String {
         }
     }
     text + "\""
+}
+
+/// Debian's `etcdctl`, without the options that the environment may hold.
+fn etcdctl() -> Command {
+    // With a bare name and a changed environment, Rust would fork the large test process for each call.
+    let mut command = Command::new("/usr/bin/etcdctl");
+    command.env_clear().env("ETCDCTL_API", "3");
+    command
 }
 
 pub fn run(mut command: Command, input: &[u8]) -> Result<String, String> {
@@ -735,8 +742,7 @@ fn certificates_users_and_proxy_faults_work() {
     let proxy = Proxy::to(server.port);
     let through = |weather| {
         proxy.set(weather);
-        let mut command = Command::new("etcdctl");
-        command.env_clear().env("ETCDCTL_API", "3").env("PATH", "/usr/bin:/bin");
+        let mut command = etcdctl();
         command.args(["--endpoints", &proxy.url(), "--command-timeout=2s", "--dial-timeout=2s", "--user", &user]);
         command.args(["get", "/app/k"]);
         run(command, b"").is_ok()

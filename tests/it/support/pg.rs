@@ -18,6 +18,8 @@ use super::until::until;
 const UNPRIVILEGED: u32 = 65534;
 /// Password of the superuser `postgres`, planted so that leaks of it can be searched for.
 pub const PASSWORD: &str = "planted-password-7f3a";
+/// Settings of the shared instances. Each new database causes a checkpoint, after which whole pages would fill the WAL.
+const SHARED: &[&str] = &["full_page_writes=off"];
 
 /// A running PostgreSQL server.
 pub struct Pg {
@@ -30,13 +32,13 @@ pub struct Pg {
 /// The shared instance that tests replicate from.
 pub fn primary() -> &'static Pg {
     static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("primary", &[]))
+    SERVER.get_or_init(|| Pg::start("primary", SHARED))
 }
 
 /// The shared instance that tests replicate to.
 pub fn secondary() -> &'static Pg {
     static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("secondary", &[]))
+    SERVER.get_or_init(|| Pg::start("secondary", SHARED))
 }
 
 /// The shared instance for tests that search all files of a server. It stays small.
@@ -241,7 +243,10 @@ impl Pg {
     pub fn database(&self, hint: &str) -> String {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("{hint}_{}", COUNT.fetch_add(1, Ordering::Relaxed));
-        self.psql("postgres", &format!("create database {name}"));
+        // From 15 on, PostgreSQL writes each new database to the WAL by default, and every walsender must read it.
+        let major: u32 = std::fs::read_to_string(self.data.join("PG_VERSION")).unwrap().trim().parse().unwrap();
+        let strategy = if major >= 15 { "strategy file_copy" } else { "" };
+        self.psql("postgres", &format!("create database {name} {strategy}"));
         name
     }
 

@@ -5,8 +5,9 @@
 //! for leaked secrets covers the most verbose output.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -181,6 +182,17 @@ impl Site {
         self.done("status", &[])["pipelines"][0].clone()
     }
 
+    /// The status that the running program reports, if the site has only one pipeline.
+    fn ask_control_socket(&self) -> Option<Value> {
+        let pipelines: Vec<_> = std::fs::read_dir(self.folder().join("state")).ok()?.flatten().collect();
+        let [pipeline] = &pipelines[..] else { return None };
+        let mut socket = UnixStream::connect(pipeline.path().join("control.sock")).ok()?;
+        socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+        socket.write_all(b"{\"op\":\"status\"}\n").ok()?;
+        let line = BufReader::new(socket).lines().next()?.ok()?;
+        serde_json::from_str::<Value>(&line).ok()?.get("ok").cloned()
+    }
+
     /// Waits until `is` holds. On a timeout it fails with `what` and the log.
     pub fn wait(&self, what: &str, patience: Duration, is: impl FnMut() -> bool) {
         assert!(within(patience, is), "{what}\n{}", self.log());
@@ -190,6 +202,11 @@ impl Site {
     pub fn until(&self, what: &str, patience: Duration, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut status = Value::Null;
         let is_wanted = within(patience, || {
+            // The socket costs far less than a start of the program. The `status` command still has the last word.
+            if let Some(answer) = self.ask_control_socket().filter(|answer| !wanted(answer)) {
+                status = answer;
+                return false;
+            }
             status = self.status();
             wanted(&status)
         });

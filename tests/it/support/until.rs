@@ -16,7 +16,7 @@ pub fn within(patience: Duration, mut is: impl FnMut() -> bool) -> bool {
         if begun.elapsed() > patience {
             return false;
         }
-        let pause = (10 * checked.elapsed()).min(begun.elapsed() / 3);
+        let pause = (10 * checked.elapsed()).max(Duration::from_millis(50)).min(begun.elapsed() / 3);
         std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! All programs of an account together may call DescribeStream ten times a second, so this module pauses between its
 //! calls. It retries transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`]
-//! decides when to try again. The service decides by its own clock which records it deletes, so this module reads that
-//! clock from the answers.
+//! decides when to try again. The service deletes old records by its own clock, so this module reads the time from the
+//! answers.
 
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
-use aws_sdk_dynamodbstreams::Client;
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescription, StreamStatus};
 use tokio::time::{Instant, sleep_until};
 
@@ -18,7 +18,7 @@ use super::offset::Offset;
 use super::{breaks, lenient};
 use crate::backends::dynamodb::clock::{Clock, local_time};
 use crate::backends::dynamodb::connect::{Access, is_transient};
-use crate::backends::dynamodb::fault::{Cause, cause};
+use crate::backends::dynamodb::fault::{ApiError, Cause, cause};
 use crate::backoff::Backoff;
 use crate::error::{Error, Fault, Result};
 
@@ -31,6 +31,8 @@ const TRIES: u32 = 8;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
 /// LIMIT: pages of one listing. Each has up to a hundred shards.
 const PAGES: usize = 1_000;
+/// LIMIT: records of a page, set by the service.
+const RECORDS: i32 = 1000;
 
 /// Calls the service for the stream of one table. Cheap to clone.
 #[derive(Clone)]
@@ -72,9 +74,9 @@ pub enum ReadError {
     Lost(Error),
     /// The service throttles the request.
     Throttled,
-    /// A transient error.
+    /// Any other error after which a retry may succeed.
     Transient(Error),
-    /// A permanent error.
+    /// An error that a retry does not fix.
     Permanent(Error),
 }
 
@@ -86,10 +88,6 @@ impl Streams {
 
     pub fn access(&self) -> &Access {
         &self.access
-    }
-
-    async fn client(&self) -> Result<Client> {
-        Ok(self.access.streams().await?.clone())
     }
 
     /// Lists all shards of the stream with the ARN `stream`.
@@ -115,16 +113,16 @@ impl Streams {
                 return Ok(Listing { shards, asked, second, is_on });
             }
         }
-        Err(Error::transient("list the shards of the table's stream: DynamoDB keeps sending more pages"))
+        Err(Error::transient("cannot list the shards of the table's stream: DynamoDB keeps sending more pages"))
     }
 
     async fn describe(&self, stream: &str, after: Option<String>) -> Result<(StreamDescription, Option<i64>)> {
         const ATTEMPT: &str = "list the shards of the table's stream";
-        let client = self.client().await?;
+        let client = self.access.streams().await?;
         let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
         let mut left = TRIES;
         loop {
-            self.turn().await;
+            self.wait_for_turn().await;
             let (clock, asked) = (Clock::default(), Instant::now());
             let request = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
             let answer = request.customize().interceptor(clock.clone()).send().await;
@@ -133,7 +131,7 @@ impl Streams {
             left -= 1;
             match answer {
                 Ok(answer) => {
-                    let empty = || Error::corrupt(format!("{ATTEMPT}: the answer is empty"));
+                    let empty = || Error::corrupt(format!("cannot {ATTEMPT}: the answer is empty"));
                     return Ok((answer.stream_description.ok_or_else(empty)?, clock.second()));
                 }
                 Err(ReadError::Throttled | ReadError::Transient(_)) if left > 0 && !should_give_up => {
@@ -145,7 +143,7 @@ impl Streams {
     }
 
     /// Waits until DescribeStream may be called again.
-    async fn turn(&self) {
+    async fn wait_for_turn(&self) {
         let at = {
             let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
             let at = (*next).max(Instant::now());
@@ -171,7 +169,7 @@ impl Streams {
                 Err(failure) => return Err(failure.error("start to read a shard")),
             }
         }
-        Err(Error::bug("start to read a shard: no attempt was made"))
+        Err(Error::bug("cannot start to read a shard: no attempt was made"))
     }
 
     /// Returns an iterator after `offset`. Does not retry.
@@ -180,7 +178,8 @@ impl Streams {
     /// See [`ReadError`].
     pub async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
         let attempt = || format!("start to read shard {shard}");
-        let client = self.client().await.map_err(ReadError::of)?;
+        let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
+        let client = self.access.streams().await.map_err(ReadError::of)?;
         let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
         let number = offset.number();
         let asked = match &number {
@@ -193,29 +192,25 @@ impl Streams {
             Ok(answer) => answer,
             // The shard does not have this sequence number, so the checkpoint belongs to another stream.
             Err(error) if cause(&error) == Cause::InvalidRequest && number.is_some() => {
-                return Err(ReadError::Lost(lost(&attempt(), "the shard lacks the last record that driftless read")));
+                return Err(ReadError::Lost(lost(&attempt(), "the shard does not have the checkpoint's record")));
             }
             // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
             Err(error) if cause(&error) == Cause::Missing && offset.is_begin() => {
-                return Err(ReadError::Transient(Error::transient(format!(
-                    "{}: DynamoDB does not find it yet",
-                    attempt()
-                ))));
+                return Err(transient("the shard is listed, but not readable yet"));
             }
             Err(error) => return Err(self.translate(&attempt(), &error)),
         };
-        let missing = || ReadError::Transient(Error::transient(format!("{}: DynamoDB sent no iterator", attempt())));
-        answer.shard_iterator.ok_or_else(missing)
+        answer.shard_iterator.ok_or_else(|| transient("DynamoDB sent no iterator"))
     }
 
-    /// Reads the page at `iterator`, with at most `limit` records.
+    /// Reads the page at `iterator`, with at most [`RECORDS`] records.
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn page(&self, shard: &str, iterator: &str, limit: i32) -> Result<Page, ReadError> {
-        let client = self.client().await.map_err(ReadError::of)?;
+    pub async fn page(&self, shard: &str, iterator: &str) -> Result<Page, ReadError> {
+        let client = self.access.streams().await.map_err(ReadError::of)?;
         let clock = Clock::default();
-        let asked = client.get_records().shard_iterator(iterator).limit(limit);
+        let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
         let answer = asked.customize().interceptor(clock.clone()).send().await;
         let answer = answer.or_else(|error| {
             let body =
@@ -230,12 +225,7 @@ impl Streams {
     }
 
     /// Decides what an error means for the reader of a stream.
-    fn translate<E, R>(&self, attempt: &str, error: &SdkError<E, R>) -> ReadError
-    where
-        SdkError<E, R>: std::error::Error,
-        E: ProvideErrorMetadata + std::error::Error + 'static,
-        R: 'static,
-    {
+    fn translate<E: ApiError, R: Debug + 'static>(&self, attempt: &str, error: &SdkError<E, R>) -> ReadError {
         let attempt = &self.access.at_stream(attempt);
         match (error.code().unwrap_or_default(), cause(error)) {
             ("ExpiredIteratorException", _) => ReadError::Expired,
@@ -245,7 +235,7 @@ impl Streams {
             (_, Cause::Missing) => ReadError::Lost(lost(attempt, "the stream or the shard no longer exists")),
             (_, Cause::Throttled | Cause::Limit) => ReadError::Throttled,
             (_, Cause::Unsupported) => ReadError::Permanent(Error::config(format!(
-                "{attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint` to one that does"
+                "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
             ))),
             (_, cause) if is_transient(cause) => ReadError::Transient(self.access.translate(attempt, error)),
             _ => ReadError::Permanent(self.access.translate(attempt, error)),
@@ -264,16 +254,16 @@ impl ReadError {
             Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
             Self::Throttled => Error::new(
                 Fault::Throttled(Duration::from_secs(1)),
-                format!("{attempt}: too many programs read the stream; a shard allows two readers"),
+                format!("cannot {attempt}: too many programs read the stream; a shard allows two readers"),
             ),
-            Self::Expired => Error::transient(format!("{attempt}: the iterator has expired")),
+            Self::Expired => Error::transient(format!("cannot {attempt}: the iterator has expired")),
         }
     }
 }
 
 /// Returns the error for a position whose later records are gone.
 pub fn lost(attempt: &str, why: &str) -> Error {
-    Error::position_lost(format!("{attempt}: {why}"))
+    Error::position_lost(format!("cannot {attempt}: {why}"))
 }
 
 #[cfg(test)]
@@ -295,7 +285,7 @@ mod tests {
         );
         let streams = Streams::new(&Access::new(&Options::new("stream", Role::Source, "table")));
         let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
-            panic!("the error must be `Wrong`, because a retry does not help")
+            panic!("the error must be `Permanent`, because a retry does not help")
         };
         assert!(error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"), "{error}");
     }

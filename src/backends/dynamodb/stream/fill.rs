@@ -1,4 +1,5 @@
-//! Puts records into batches. It waits for empty batches, so a slow destination slows down the reader.
+//! Puts records into batches. The reader waits for a free batch from the pool, so a slow destination slows down the
+//! reader.
 
 use std::sync::Arc;
 

@@ -33,8 +33,8 @@ use crate::telemetry::{self, names};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
 const PLENTY: usize = 100;
-/// If a shard's next page is due within this time, the task requests it before it sends the current page to the tail.
-/// Sending a page takes about this long.
+/// About how long it takes to send a page to the tail. If the shard's next page is due within this time, the task
+/// requests the next page first, and then sends the current one.
 const SOON: Duration = Duration::from_millis(5);
 /// LIMIT: how often in a row a shard may fail to answer before the stream ends with an error.
 const FAILURES: u32 = 8;
@@ -45,8 +45,8 @@ const LISTING_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Durati
 /// How many times the task lists the shards again after a shard has ended, or after the stream was opened. A listing
 /// may show one child long before the other.
 const RELISTINGS: u32 = 3;
-/// The pause before the first of [`RELISTINGS`] listings, as a multiple of `stream_settle`. Each next pause is twice as
-/// long.
+/// The pause before the shards are listed again (see [`RELISTINGS`]), as a multiple of `stream_settle`. The pause
+/// doubles with each listing.
 const RELIST_AFTER: u32 = 10;
 /// The creation times of a shard's records may be out of order by this many seconds.
 const MAX_SKEW: i64 = 60;
@@ -55,13 +55,6 @@ const MAX_SKEW: i64 = 60;
 const FORGET_AFTER: i64 = 1000;
 /// Seconds between two position updates for a shard that has had no record yet.
 const IDLE_UPDATE: i64 = 600;
-
-pub(super) struct Begin {
-    pub(super) streams: Streams,
-    pub(super) shared: Arc<Shared>,
-    pub(super) pool: Pool,
-    pub(super) opened: Opened,
-}
 
 /// A shard that is being read.
 struct Reader {
@@ -83,8 +76,8 @@ struct Drained {
     at: Instant,
     offset: Offset,
     seen: i64,
-    /// When the first listing that has a child of the shard was requested.
-    followed: Option<Instant>,
+    /// When driftless requested the first listing that showed a child of this shard.
+    child_listed: Option<Instant>,
     listings: u32,
 }
 
@@ -100,39 +93,41 @@ pub(super) struct Follower {
     pages: Pages,
     next_listing: Option<ListingFuture>,
     list_at: Option<Instant>,
-    /// How many of the [`RELISTINGS`] listings were scheduled since a shard last ended.
+    /// How many repeated listings were scheduled since a shard last ended; at most [`RELISTINGS`].
     relistings: u32,
     /// When listings first showed a gap; `None` if the last listing shows none.
-    missing: Option<Instant>,
+    gap_since: Option<Instant>,
     head_requests: mpsc::UnboundedReceiver<HeadRequest>,
-    open: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
+    pending_heads: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
     iterators: BTreeMap<String, String>,
     settle: Duration,
 }
 
 impl Follower {
     pub(super) fn new(
-        begin: Begin,
+        streams: &Streams,
+        shared: &Arc<Shared>,
+        pool: &Pool,
+        opened: Opened,
         head_requests: mpsc::UnboundedReceiver<HeadRequest>,
         out: mpsc::Sender<Result<Batch>>,
     ) -> Self {
-        let Opened { arn, keys, table, lineage, iterators } = begin.opened;
-        let settle = begin.streams.access().options().stream_settle;
-        let memory = begin.pool.count() * begin.pool.batch_bytes();
+        let Opened { arn, keys, table, lineage, iterators } = opened;
+        let settle = streams.access().options().stream_settle;
         Self {
-            pages: Pages::new(&begin.streams, &arn, memory),
-            filler: Filler { pool: begin.pool, out, arn, keys, table },
-            streams: begin.streams,
-            shared: begin.shared,
+            pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
+            filler: Filler { pool: pool.clone(), out, arn, keys, table },
+            streams: streams.clone(),
+            shared: Arc::clone(shared),
             lineage,
             readers: BTreeMap::new(),
             drained: BTreeMap::new(),
             next_listing: None,
             list_at: Some(Instant::now() + settle * RELIST_AFTER),
             relistings: 1,
-            missing: None,
+            gap_since: None,
             head_requests,
-            open: Vec::new(),
+            pending_heads: Vec::new(),
             iterators,
             settle,
         }
@@ -154,12 +149,12 @@ impl Follower {
             let Some(offset) = self.lineage.offset(&shard).cloned() else { continue };
             self.lineage.drained(&shard);
             let (at, seen) = (Instant::now(), offset.seen());
-            self.drained.insert(shard, Drained { at, offset, seen, followed: None, listings: 0 });
+            self.drained.insert(shard, Drained { at, offset, seen, child_listed: None, listings: 0 });
             self.list_at = Some(at);
         }
         loop {
             self.begin_shards().await?;
-            self.answer();
+            self.answer_heads();
             self.ask_pages();
             self.list_if_due();
             let due = self.due();
@@ -168,7 +163,7 @@ impl Follower {
                 asked = self.head_requests.recv() => {
                     // The channel is closed when the tail is gone. Then this task ends, too.
                     let asked = asked.ok_or_else(Error::stopped)?;
-                    self.open.push((PendingHead::new(asked.at, self.settle), asked.answer));
+                    self.pending_heads.push((PendingHead::new(asked.at, self.settle), asked.answer));
                 }
                 // This branch comes before the pages, because a busy stream may always have another page ready.
                 listed = wait(&mut self.next_listing) => {
@@ -199,12 +194,12 @@ impl Follower {
             let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`.
-            let empty_pages = if iterator.is_some() { EmptyPages::behind(&offset) } else { EmptyPages::since(seen) };
+            let empty_pages = if iterator.is_some() { EmptyPages::after(&offset) } else { EmptyPages::since(seen) };
             let schedule = Schedule::new(Instant::now(), least);
             let (is_asked, failures, throttled) = (false, 0, None);
             self.readers
                 .insert(id, Reader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen });
-            self.count();
+            self.report_readers();
         }
         Ok(())
     }
@@ -215,19 +210,19 @@ impl Follower {
         Ok(())
     }
 
-    fn count(&self) {
+    fn report_readers(&self) {
         let stream = self.streams.access().options().stream.clone();
         gauge!(names::SHARDS_READ, "stream" => stream).set(self.readers.len() as f64);
     }
 
-    /// Requests the pages that are due, the longest due first.
+    /// Requests the pages that are due, the most overdue first.
     fn ask_pages(&mut self) {
         let now = Instant::now();
         let mut due: Vec<(Instant, String)> = self
             .readers
             .iter()
             .filter(|(_, reader)| !reader.is_asked)
-            .map(|(id, reader)| (self.when(id, reader), id.clone()))
+            .map(|(id, reader)| (self.page_due(id, reader), id.clone()))
             .filter(|(due, _)| *due <= now)
             .collect();
         due.sort_unstable();
@@ -238,9 +233,9 @@ impl Follower {
         }
     }
 
-    /// Returns when a shard's next page is due. It is due sooner if a request for the head waits for it.
-    fn when(&self, shard: &str, reader: &Reader) -> Instant {
-        let waits = self.open.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
+    /// Returns when a shard's next page is due. If a request for the head waits for this shard, that may be sooner.
+    fn page_due(&self, shard: &str, reader: &Reader) -> Instant {
+        let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
         let since = waits.map(PendingHead::from).min();
         since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since))
     }
@@ -249,7 +244,7 @@ impl Follower {
     fn due(&self) -> Instant {
         let room = self.pages.room() > 0;
         let pages = self.readers.iter().filter(|(_, reader)| room && !reader.is_asked);
-        let pages = pages.map(|(id, reader)| self.when(id, reader));
+        let pages = pages.map(|(id, reader)| self.page_due(id, reader));
         let look = self.list_at.filter(|_| self.next_listing.is_none());
         let far = Instant::now() + Duration::from_secs(60);
         pages.chain(look).chain([far]).min().unwrap_or(far)
@@ -266,11 +261,10 @@ impl Follower {
                 tracing::debug!(shard, "an iterator has expired; driftless requests a new one");
                 reader.failures += 1;
                 if reader.failures >= FAILURES {
-                    let what =
-                        format!("follow shard {shard}: {FAILURES} iterators in a row expired before they were used");
-                    return Err(Error::transient(what));
+                    let what = format!("{FAILURES} iterators in a row expired before they were used");
+                    return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
-                reader.empty_pages = EmptyPages::behind(&reader.offset);
+                reader.empty_pages = EmptyPages::after(&reader.offset);
                 reader.schedule.renewed(now);
                 return Ok(());
             }
@@ -278,7 +272,7 @@ impl Follower {
                 telemetry::stream_refused(&self.streams.access().options().stream);
                 let since = *reader.throttled.get_or_insert(now);
                 if now >= since + REPORT_THROTTLING {
-                    self.shared.set_concern(Some(format!(
+                    self.shared.set_problem(Some(format!(
                         "other programs read shard {shard} of the source's stream, and DynamoDB allows only two \
                          readers: it has refused all requests of driftless for {} seconds",
                         (now - since).as_secs()
@@ -301,18 +295,18 @@ impl Follower {
         };
         reader.failures = 0;
         if reader.throttled.take().is_some_and(|since| now >= since + REPORT_THROTTLING) {
-            self.shared.set_concern(None);
+            self.shared.set_problem(None);
         }
         if let Some(second) = page.second {
             let kept = refuse_if_trimmed(&reader.offset, second);
             kept.map_err(|error| error.during(format!("follow shard {shard}")))?;
         }
-        self.take(&shard, (asked, now), page).await
+        self.send_page(&shard, (asked, now), page).await
     }
 
     /// Sends the records of a page to the tail, and updates the state of its shard. `asked` is when the page was
     /// requested, and `now` when it arrived.
-    async fn take(&mut self, shard: &str, (asked, now): (Instant, Instant), mut page: Page) -> Result<()> {
+    async fn send_page(&mut self, shard: &str, (asked, now): (Instant, Instant), mut page: Page) -> Result<()> {
         let Some(reader) = self.readers.get_mut(shard) else { return Ok(()) };
         if page.next.is_none() && breaks("last_page_of_a_shard") {
             page.records.clear();
@@ -333,8 +327,8 @@ impl Follower {
         if count >= PLENTY && !is_last && reader.schedule.due() <= now + SOON && self.pages.room() > 1 {
             reader.is_asked = true;
             self.pages.ask(shard.to_owned(), reader.schedule.due(), reader.offset.clone(), reader.iterator.take());
-            // The runtime keeps a new task on the thread that made it. Without `yield_now`, the request would wait
-            // until this page is sent.
+            // Tokio queues a new task on the thread that spawned it. Without `yield_now`, the request would wait until
+            // this page is sent.
             yield_now().await;
         }
         reader.offset = self.filler.records(shard, &reader.offset, page.records).await?;
@@ -352,7 +346,7 @@ impl Follower {
         }
         self.lineage.moved(shard, &reader.offset);
         let times = PageTimes { asked, second: page.second, newest, quiet };
-        for (pending, _) in &mut self.open {
+        for (pending, _) in &mut self.pending_heads {
             pending.page(shard, &times);
         }
         if is_last {
@@ -360,9 +354,9 @@ impl Follower {
             tracing::debug!(shard, "a shard was read to its end; looking for its children");
             self.lineage.drained(shard);
             self.readers.remove(shard);
-            self.drained.insert(shard.to_owned(), Drained { at: now, offset, seen, followed: None, listings: 0 });
+            self.drained.insert(shard.to_owned(), Drained { at: now, offset, seen, child_listed: None, listings: 0 });
             self.list_at = Some(now);
-            self.count();
+            self.report_readers();
         }
         Ok(())
     }
@@ -375,35 +369,34 @@ impl Follower {
         self.list_at = None;
         let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
         // If a shard still has no children, the stream may have been turned off. So look at the table, too.
-        let is_odd = self.drained.values().any(|drained| drained.followed.is_none() && drained.listings >= 2);
+        let is_odd = self.drained.values().any(|drained| drained.child_listed.is_none() && drained.listings >= 2);
         self.next_listing = Some(Box::pin(async move {
             let is_on = !is_odd || stream_arn(streams.access(), true).await? == arn;
             Ok((streams.list(&arn).await?, is_on))
         }));
     }
 
-    /// Processes a listing of the shards. Sends the end of each fully read shard once its children were listed for
-    /// `stream_settle`.
+    /// Processes a listing of the shards. If a fully read shard has a listed child, waits `stream_settle` for more
+    /// children to appear. A listing after that time ends the shard.
     async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
-        let table = self.streams.access().table().to_owned();
+        let attempt = format!("follow table {}", self.streams.access().table());
         let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(FORGET_AFTER) / 1000;
-        match (listing.into_lineage(&mut self.lineage, long), self.missing) {
-            (None, _) => self.missing = None,
-            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => {
-                return Err(lost(&format!("follow table {table}"), &gap));
-            }
+        let gap = self.lineage.listed(&listing.shards, listing.second).err().map(|gap| gap.0);
+        self.lineage.forget_old_ends(listing.second, long);
+        match (gap, self.gap_since) {
+            (None, _) => self.gap_since = None,
+            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => return Err(lost(&attempt, &gap)),
             (Some(_), Some(_)) => {}
-            (Some(_), None) => self.missing = Some(asked),
+            (Some(_), None) => self.gap_since = Some(asked),
         }
-        let mut again = self.missing.map(|_| now + self.settle);
+        let mut again = self.gap_since.map(|_| now + self.settle);
         for shard in self.drained.keys().cloned().collect::<Vec<_>>() {
             let children = self.lineage.children(&shard);
             let Some(drained) = self.drained.get_mut(&shard) else { continue };
-            let due = match (children.is_empty(), drained.followed) {
+            let due = match (children.is_empty(), drained.child_listed) {
                 (true, _) if drained.listings > 2 && !is_on => {
-                    let why = "the stream was turned off, or the table was deleted";
-                    return Err(lost(&format!("follow table {table}"), why));
+                    return Err(lost(&attempt, "the stream was turned off, or the table was deleted"));
                 }
                 (true, _) => {
                     drained.listings += 1;
@@ -418,7 +411,7 @@ impl Follower {
                 }
                 (false, Some(first)) => first + self.settle,
                 (false, None) if asked >= drained.at => {
-                    drained.followed = Some(asked);
+                    drained.child_listed = Some(asked);
                     asked + self.settle
                 }
                 (false, None) => now,
@@ -440,7 +433,7 @@ impl Follower {
         let is_new = |child: &String| self.lineage.is_found(child) && !breaks("children_before_the_end");
         for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
             self.announce(&child, Offset::begin(drained.seen)).await?;
-            for (pending, _) in &mut self.open {
+            for (pending, _) in &mut self.pending_heads {
                 pending.follows(&child, shard);
             }
         }
@@ -450,12 +443,12 @@ impl Follower {
         Ok(())
     }
 
-    /// Answers the requests for the head. A request waits until all shards were read far enough.
-    fn answer(&mut self) {
-        self.open.retain(|(_, answer)| !answer.is_closed());
+    /// Answers each request for the head once the reader has read all records that existed at the time of the request.
+    fn answer_heads(&mut self) {
+        self.pending_heads.retain(|(_, answer)| !answer.is_closed());
         let shards: Vec<&str> = self.lineage.open_shards().map(|(id, _)| id).collect();
-        let known = self.open.extract_if(.., |(pending, _)| shards.iter().all(|shard| pending.has_passed(shard)));
-        for (_, answer) in known {
+        let is_ready = |pending: &PendingHead| shards.iter().all(|shard| pending.has_passed(shard));
+        for (_, answer) in self.pending_heads.extract_if(.., |(pending, _)| is_ready(pending)) {
             let open = self.lineage.open_shards().map(|(id, at)| (id, at.position()));
             let all = self.lineage.ended().map(|id| (id, Position::End)).chain(open);
             let head = all.map(|(id, at)| (offset::partition(&self.filler.arn, id), at)).collect();

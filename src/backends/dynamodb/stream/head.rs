@@ -1,9 +1,9 @@
 //! Decides when the reader can answer a request for the head. The *head* is the position after the last record that
 //! existed at the time of the request. Pure: the caller passes the times.
 //!
-//! DynamoDB does not report where an open shard ends, and allows too few readers for a second one that only looks for
-//! the end. So the running reader finds the head. It has *passed* a shard when it has read all records that existed at
-//! the time of the request. That is known in one of two cases:
+//! DynamoDB does not report where an open shard ends. It allows only two readers per shard, so driftless cannot spend
+//! one on finding the end. So the running reader finds the head. It has *passed* a shard when it has read all records
+//! that existed at the time of the request. That is known in one of two cases:
 //! - The last two pages were empty, and both were requested at least `stream_settle` after the request for the head. By
 //!   then, all older records were readable.
 //! - A record was made later than the request, by the service's own clock. This is the usual case for a shard that is
@@ -25,7 +25,8 @@ use super::offset::Offset;
 /// A request for a head that was not answered yet.
 #[derive(Debug)]
 pub struct PendingHead {
-    /// Only pages that are requested after this time count.
+    /// The time by which all records that existed at the request are readable: `settle` after the request. An empty
+    /// page counts only if it was requested at this time or later.
     from: Instant,
     settle: Duration,
     /// The service's time, in seconds, when it answered the first page after the request.
@@ -40,43 +41,44 @@ pub struct PageTimes {
     pub asked: Instant,
     /// The service's time when it answered, in seconds.
     pub second: Option<i64>,
-    /// When the last record of the page was made, by the same clock; `None` if the page is empty.
+    /// When the last record of the page was made, in seconds of the service's clock; `None` if the page is empty.
     pub newest: Option<i64>,
-    /// When the page before this one was requested. Set only if the shard is open, and this page and enough pages
-    /// before it were empty.
+    /// If the shard is open and seems idle (enough empty pages in a row), the time at which the previous page was
+    /// requested. Otherwise `None`.
     pub quiet: Option<Instant>,
 }
 
-/// LIMIT: after this many empty pages in a row, driftless assumes that the shard has no more records. The service does
-/// not say how many empty pages may come before a record. A shard takes records for four hours, so the limit allows one
+/// LIMIT: after this many empty pages in a row, driftless assumes that the shard has no more records. AWS documents no
+/// limit for the number of empty pages before a record. A shard takes records for four hours, so the limit allows one
 /// empty page for each twelve minutes.
 const MAX_EMPTY_PAGES: u32 = 20;
 
 /// Counts the empty pages of a shard since its last record.
 #[derive(Clone, Copy, Debug)]
 pub struct EmptyPages {
-    /// No record that was read is newer than this second of the service's clock.
+    /// The time of the last record that was read, or of the shard's beginning, in seconds of the service's clock.
     since: i64,
-    /// How many pages in a row were empty since then.
+    /// How many pages in a row were empty since the last record.
     pages: u32,
     /// When the last empty page was requested.
     last: Option<Instant>,
 }
 
 impl EmptyPages {
-    /// Begins to count after a record that was made in the second `second`, or at the beginning of a shard.
+    /// Starts a count of empty pages. `second` is the Unix time of the shard's last record, or of the shard's
+    /// beginning.
     pub fn since(second: i64) -> Self {
         Self { since: second, pages: 0, last: None }
     }
 
-    /// Begins to count at a new iterator after `offset`. If no record was read yet, [`MAX_EMPTY_PAGES`] empty pages are
-    /// needed, because it is unknown when the shard began.
-    pub fn behind(offset: &Offset) -> Self {
+    /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard's
+    /// age is unknown. Then the shard counts as idle only after [`MAX_EMPTY_PAGES`] empty pages.
+    pub fn after(offset: &Offset) -> Self {
         Self::since(if offset.is_begin() { 0 } else { offset.seen() })
     }
 
-    /// Notes an empty page that was requested at `asked`. If enough pages in a row were empty, returns the time at
-    /// which the page before it was requested.
+    /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
+    /// returns when the previous empty page was requested.
     pub fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
         let before = self.last.replace(asked);
@@ -99,12 +101,14 @@ impl PendingHead {
         Self { from: asked + settle, settle, second: None, passed: BTreeSet::new() }
     }
 
-    /// Returns the time after which a page must be requested to count.
+    /// Returns the time by which all records that existed at the request for the head are readable. An empty page that
+    /// was requested earlier does not show that the reader has caught up.
     pub fn from(&self) -> Instant {
         self.from
     }
 
-    /// Marks `shard` as passed if this page shows that the reader has caught up with it.
+    /// Marks `shard` as caught up (passed) if the `times` of a page show that the reader has read all records that
+    /// existed at the request for the head.
     pub fn page(&mut self, shard: &str, times: &PageTimes) {
         if times.asked + self.settle >= self.from && self.second.is_none() {
             self.second = times.second;
@@ -118,8 +122,8 @@ impl PendingHead {
         }
     }
 
-    /// Marks the child `shard` as passed if its `parent` is, because all records of the child are then newer than the
-    /// request.
+    /// If the reader has caught up with (passed) `parent`, marks its child `shard` as caught up, too. All records of
+    /// the child are then newer than the request for the head.
     pub fn follows(&mut self, shard: &str, parent: &str) {
         if self.passed.contains(parent) {
             self.passed.insert(shard.to_owned());
@@ -162,7 +166,7 @@ mod tests {
             let page = |_: &u32| empty_pages.page(now, second).is_some();
             (1..100).find(page).unwrap()
         };
-        let record = |second| EmptyPages::behind(&Offset::after("17", second).unwrap());
+        let record = |second| EmptyPages::after(&Offset::after("17", second).unwrap());
         for (ago, expected) in
             [(0, 2), (59, 2), (60, 3), (600, 12), (3_600, MAX_EMPTY_PAGES), (90_000, MAX_EMPTY_PAGES)]
         {
@@ -171,7 +175,7 @@ mod tests {
         assert_eq!(pages(record(100_001), Some(100_000)), 2, "two pages must be enough after a record from the future");
         assert_eq!(pages(record(100_000), None), MAX_EMPTY_PAGES);
         // A shard's first record may lie anywhere after its beginning.
-        assert_eq!(pages(EmptyPages::behind(&Offset::begin(100_000)), Some(100_000)), MAX_EMPTY_PAGES);
+        assert_eq!(pages(EmptyPages::after(&Offset::begin(100_000)), Some(100_000)), MAX_EMPTY_PAGES);
         assert_eq!(pages(EmptyPages::since(100_000), Some(100_000)), 2);
     }
 

@@ -21,16 +21,16 @@ pub fn page(answer: &[u8]) -> Option<GetRecordsOutput> {
 }
 
 fn record(record: &Value) -> Option<Record> {
-    let said = &record["dynamodb"];
-    let image = match &said["NewImage"] {
+    let change = &record["dynamodb"];
+    let image = match &change["NewImage"] {
         Value::Null => None,
         image => Some(members(image)?),
     };
     let item = StreamRecord::builder()
-        .set_approximate_creation_date_time(said["ApproximateCreationDateTime"].as_f64().map(DateTime::from_secs_f64))
-        .set_keys(Some(members(&said["Keys"])?))
+        .set_approximate_creation_date_time(change["ApproximateCreationDateTime"].as_f64().map(DateTime::from_secs_f64))
+        .set_keys(Some(members(&change["Keys"])?))
         .set_new_image(image)
-        .sequence_number(said["SequenceNumber"].as_str()?);
+        .sequence_number(change["SequenceNumber"].as_str()?);
     Some(
         Record::builder().event_name(OperationType::from(record["eventName"].as_str()?)).dynamodb(item.build()).build(),
     )
@@ -71,7 +71,7 @@ mod tests {
             "NextShardIterator": "next"}"#;
         let page = page(answer).unwrap();
         assert_eq!(page.next_shard_iterator(), Some("next"));
-        let said = page.records()[0].dynamodb().unwrap();
+        let change = page.records()[0].dynamodb().unwrap();
         let empty = || AttributeValue::M(HashMap::new());
         let list = vec![
             empty(),
@@ -81,8 +81,8 @@ mod tests {
             AttributeValue::Ns(vec!["1.50".into()]),
             AttributeValue::Bool(false),
         ];
-        assert_eq!(said.new_image().unwrap()["list"], AttributeValue::L(list));
-        assert_eq!(said.approximate_creation_date_time().unwrap().as_nanos(), 1_798_061_940_500_000_000);
+        assert_eq!(change.new_image().unwrap()["list"], AttributeValue::L(list));
+        assert_eq!(change.approximate_creation_date_time().unwrap().as_nanos(), 1_798_061_940_500_000_000);
     }
 
     #[test]

@@ -3,10 +3,11 @@
 //!
 //! When a shard ends, its *children* continue it. A shard is *remembered* if the checkpoint of a lane names it.
 //!
-//! Other programs that read such streams have broken each of these rules:
+//! This module keeps the following rules. Each is easy to miss: other readers of DynamoDB streams have broken it.
 //! - A shard is read from its first record, and only after its parent has ended, no matter when it was found.
-//! - The children of a shard are *announced*: their first positions are sent, after all records of the shard and before
-//!   its end. So a lane that has the end has the children, and a lane that has a child has all records of the shard.
+//! - The reader sends all records of a shard, then the first positions of its children (it *announces* them), and then
+//!   the shard's end. So a lane that has received the end remembers the children, and a lane that remembers a child has
+//!   received all records of the shard.
 //! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. A listed shard is a gap
 //!   if the lanes remember neither it, nor an ancestor, nor a descendant.
 //! - If a shard is remembered, has not ended and is no longer listed, that is a gap.
@@ -35,14 +36,17 @@ pub struct Listed {
 
 /// What the checkpoints of all lanes together say about a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Known {
-    /// Some lanes do not know the shard, so it is read from its beginning.
-    Somewhere,
+pub enum Progress {
+    /// Only some lanes have a position in the shard, so it is read from its beginning.
+    InSomeLanes,
     /// Everything up to this position was sent.
     At(Offset),
     /// The whole shard was sent.
     Ended,
 }
+
+/// The parent of each listed shard.
+type Parents<'a> = BTreeMap<&'a str, Option<&'a str>>;
 
 /// A gap in the stream, with one sentence about what is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +60,8 @@ enum Stage {
     Announced,
     /// All records of the shard were sent, but not its end.
     Drained,
-    /// Like `Drained`, but inferred at startup: all lanes have a position in a descendant.
+    /// The shard has ended, because at startup all lanes had a position in one of its descendants. But some lanes lack
+    /// the shard's end, so it must still be sent.
     EndPending,
     /// The end of the shard was sent.
     Ended,
@@ -81,57 +86,58 @@ impl Node {
     }
 }
 
-/// LIMIT: this process remembers a shard for this many seconds longer than the lanes do. So it does not read the shard
-/// twice if a later listing has it again. After a day, the service has deleted the records anyway.
+/// LIMIT: after the lanes may forget an ended shard, this process remembers it for this many seconds more. So if the
+/// shard reappears in a listing, it is not read twice. After a day, the service has deleted the records anyway.
 const KEPT: i64 = 24 * 3600;
 
 /// LIMIT: the greatest age of an open shard in seconds. The service closes a shard after about a third of that time. If
 /// driftless does not know when a parent ended, it assumes that the child is this old.
 const OPEN: i64 = 12 * 3600;
 
-/// What is known about the shards of one stream.
+/// The shards of one stream: their parents, and how far each was read.
 #[derive(Clone, Debug, Default)]
 pub struct Lineage(BTreeMap<String, Node>);
 
 impl Lineage {
-    /// Creates the state from `known`, which the lanes remember, and from a listing. `now` is the service's time in
-    /// seconds when it began to send the listing.
+    /// Builds the lineage from a listing of the shards, and from `known`, each shard's progress in the lanes'
+    /// checkpoints. `now` is the service's time in seconds when it began to send the listing.
     ///
     /// # Errors
     /// The gap, if something is missing.
-    pub fn open(known: &BTreeMap<String, Known>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
+    pub fn open(known: &BTreeMap<String, Progress>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
         let parents = parents_of(listing);
         let passed = passed(known, &parents);
         let mut lineage = Self::default();
         for (id, known) in known {
-            let over = *known == Known::Ended || passed.contains(id.as_str());
-            let over = over || breaks("trimmed_is_a_gap") && !parents.contains_key(id.as_str());
-            if !over && !parents.contains_key(id.as_str()) {
+            let has_ended = *known == Progress::Ended || passed.contains(id.as_str());
+            let has_ended = has_ended || breaks("trimmed_is_a_gap") && !parents.contains_key(id.as_str());
+            if !has_ended && !parents.contains_key(id.as_str()) {
                 return Err(Gap(format!("DynamoDB no longer lists shard {id}, and driftless has not read all of it")));
             }
             let (offset, stage) = match known {
-                Known::At(offset) if over => (offset.clone(), Stage::EndPending),
-                Known::At(offset) => (offset.clone(), Stage::Announced),
-                Known::Ended => (Offset::begin(now - OPEN), Stage::Ended),
-                // `take` adds this shard below, like a new one.
-                Known::Somewhere => continue,
+                Progress::At(offset) if has_ended => (offset.clone(), Stage::EndPending),
+                Progress::At(offset) => (offset.clone(), Stage::Announced),
+                Progress::Ended => (Offset::begin(now - OPEN), Stage::Ended),
+                // `add_listing` adds this shard below, like a new one.
+                Progress::InSomeLanes => continue,
             };
             let parent = parents.get(id.as_str()).copied().flatten().map(str::to_owned);
             lineage.0.insert(id.clone(), Node { keep_end: stage == Stage::Ended, ..Node::new(parent, offset, stage) });
         }
-        lineage.take(listing, now, |id| known.contains_key(id))?;
+        lineage.add_listing(listing, now, |id| known.contains_key(id))?;
         Ok(lineage)
     }
 
-    /// Adds what a later listing shows.
+    /// Adds the new shards of a later listing, and notes which shards it lacks.
     ///
     /// # Errors
-    /// The gap, if something is missing. The listing's other shards are added, except those that follow the gap.
+    /// A [`Gap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
+    /// new shards are.
     pub fn listed(&mut self, listing: &[Listed], now: i64) -> Result<(), Gap> {
-        self.take(listing, now, |_| false)
+        self.add_listing(listing, now, |_| false)
     }
 
-    fn take(&mut self, listing: &[Listed], now: i64, is_known: impl Fn(&str) -> bool) -> Result<(), Gap> {
+    fn add_listing(&mut self, listing: &[Listed], now: i64, is_known: impl Fn(&str) -> bool) -> Result<(), Gap> {
         let parents = parents_of(listing);
         for (id, node) in &mut self.0 {
             node.gone = if parents.contains_key(id.as_str()) { None } else { node.gone.or(Some(now)) };
@@ -141,9 +147,7 @@ impl Lineage {
         for shard in listing {
             if let Some(node) = self.0.get_mut(&shard.id) {
                 node.parent.clone_from(&shard.parent);
-                continue;
-            }
-            if before.contains(shard.id.as_str()) {
+            } else if before.contains(shard.id.as_str()) {
                 let node = Node::new(shard.parent.clone(), Offset::begin(now - OPEN), Stage::Ended);
                 self.0.insert(shard.id.clone(), node);
             }
@@ -170,8 +174,8 @@ impl Lineage {
         missing.map_or(Ok(()), Err)
     }
 
-    /// Returns the listed shards that have a remembered descendant.
-    fn before_known<'a>(&self, parents: &BTreeMap<&'a str, Option<&'a str>>) -> BTreeSet<&'a str> {
+    /// Returns the listed ancestors of all shards whose first position was sent.
+    fn before_known<'a>(&self, parents: &Parents<'a>) -> BTreeSet<&'a str> {
         let mut before = BTreeSet::new();
         let is_remembered = |node: &Node| node.stage != Stage::Found && !breaks("what_is_followed_is_over");
         for (id, _) in self.0.iter().filter(|(_, node)| is_remembered(node)) {
@@ -187,7 +191,7 @@ impl Lineage {
     }
 
     /// Fails unless the new shard `shard` descends from a known one.
-    fn descends(&self, shard: &Listed, parents: &BTreeMap<&str, Option<&str>>) -> Result<(), Gap> {
+    fn descends(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
         let Some(first) = shard.parent.as_deref() else {
             return Err(Gap(format!(
                 "changes before shard {} may be missing: it has no parent, and did not exist when driftless began to \
@@ -214,15 +218,15 @@ impl Lineage {
         Err(Gap(format!("shard {} follows {first}, which driftless has not read", shard.id)))
     }
 
-    /// Fails if driftless may have read the closed shard `shard` and forgotten it. That is possible if an earlier
-    /// process ended its nearest known ancestor. If this process ended the ancestor, it has forgotten nothing, and
-    /// `shard` was only listed late.
-    fn refuse_forgotten(&self, shard: &Listed, parents: &BTreeMap<&str, Option<&str>>) -> Result<(), Gap> {
+    /// Fails if driftless cannot tell whether it has already read the closed `shard`. If an earlier process ended the
+    /// shard's nearest known ancestor, that process may have read `shard`, too, and the lanes may have forgotten it
+    /// since. If this process ended the ancestor, `shard` is unread and was only listed late.
+    fn refuse_forgotten(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
         let known = |id: &str| self.0.get(id).filter(|node| node.stage != Stage::Found);
         let before = ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
         match before {
             Some((before, node)) if node.stage == Stage::Ended && !node.is_ours => {
-                let what = format!("which follows {before} and has ended");
+                let what = format!("a closed shard that follows {before}");
                 Err(Gap(format!("driftless does not know whether it has read shard {}, {what}", shard.id)))
             }
             _ => Ok(()),
@@ -257,7 +261,7 @@ impl Lineage {
         }
     }
 
-    /// Returns the children of a shard, as far as they were listed.
+    /// Returns the children of a shard that listings have shown so far.
     pub fn children(&self, id: &str) -> Vec<String> {
         self.0.iter().filter(|(_, node)| node.parent.as_deref() == Some(id)).map(|(id, _)| id.clone()).collect()
     }
@@ -291,7 +295,7 @@ impl Lineage {
         }
     }
 
-    /// Notes that the end of a shard was sent, and that everything older than the second `seen` was read.
+    /// Notes that the end of a shard was sent. `seen` is a Unix time in seconds: everything written before it was read.
     pub fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
             (node.stage, node.keep_end, node.is_ours) = (Stage::Ended, true, true);
@@ -301,7 +305,7 @@ impl Lineage {
 
     /// Lets the lanes forget the end of each shard that was missing from all listings for `long` seconds. `now` is the
     /// time of the service's clock, in seconds.
-    pub fn tidy(&mut self, now: i64, long: i64) {
+    pub fn forget_old_ends(&mut self, now: i64, long: i64) {
         let is_gone = |node: &Node, long: i64| {
             node.stage == Stage::Ended && node.gone.is_some_and(|gone| now.saturating_sub(gone) >= long)
         };
@@ -327,21 +331,19 @@ impl Lineage {
     }
 }
 
-fn parents_of(listing: &[Listed]) -> BTreeMap<&str, Option<&str>> {
+fn parents_of(listing: &[Listed]) -> Parents<'_> {
     listing.iter().map(|shard| (shard.id.as_str(), shard.parent.as_deref())).collect()
 }
 
-/// Returns the shards that have a descendant which all lanes remember.
-fn passed<'a>(known: &'a BTreeMap<String, Known>, parents: &BTreeMap<&'a str, Option<&'a str>>) -> BTreeSet<&'a str> {
-    let by_all = known.iter().filter(|(_, known)| **known != Known::Somewhere);
+/// Returns the ancestors of each shard that is in the checkpoints of all lanes. These ancestors have ended.
+fn passed<'a>(known: &'a BTreeMap<String, Progress>, parents: &Parents<'a>) -> BTreeSet<&'a str> {
+    let by_all = known.iter().filter(|(_, known)| **known != Progress::InSomeLanes);
     by_all.flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents)).collect()
 }
 
-/// Returns the shard `first` and its ancestors, as far as they are listed. Terminates even if the listing has a cycle.
-fn ancestors<'a>(
-    first: Option<&'a str>,
-    parents: &BTreeMap<&'a str, Option<&'a str>>,
-) -> impl Iterator<Item = &'a str> {
+/// Returns the shard `first` and its ancestors, up to the first one that is not listed. Terminates even if the listing
+/// has a cycle.
+fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator<Item = &'a str> {
     let next = |id: &&'a str| parents.get(id).copied().flatten();
     std::iter::successors(first, next).take(parents.len() + 1)
 }

@@ -9,12 +9,12 @@ fn list(all: &[(&str, &str)]) -> Vec<Listed> {
     all.iter().map(|(id, above)| Listed { id: (*id).to_owned(), parent: parent(above), closed: closed(id) }).collect()
 }
 
-fn known(all: &[(&str, Known)]) -> BTreeMap<String, Known> {
+fn known(all: &[(&str, Progress)]) -> BTreeMap<String, Progress> {
     all.iter().map(|(id, known)| ((*id).to_owned(), known.clone())).collect()
 }
 
-fn at(number: u64) -> Known {
-    Known::At(offset(number))
+fn at(number: u64) -> Progress {
+    Progress::At(offset(number))
 }
 
 fn offset(number: u64) -> Offset {
@@ -56,7 +56,7 @@ fn shard_with_a_known_descendant_counts_as_ended() {
     let lineage = Lineage::open(&known(&[("a", at(5)), ("b", at(0))]), &listing[..2], NOW).unwrap();
     assert_eq!(lineage.end_pending(), ["a"]);
     // If only some lanes know the child, `a` may not have ended.
-    let lineage = Lineage::open(&known(&[("a", at(5)), ("b", Known::Somewhere)]), &listing[..2], NOW).unwrap();
+    let lineage = Lineage::open(&known(&[("a", at(5)), ("b", Progress::InSomeLanes)]), &listing[..2], NOW).unwrap();
     assert_eq!((ready(&lineage), lineage.end_pending().len()), (vec!["a"], 0));
 }
 
@@ -65,7 +65,7 @@ fn unlisted_shard_that_has_not_ended_is_a_gap() {
     let gap = Lineage::open(&known(&[("a", at(5))]), &list(&[("b", "a")]), NOW).unwrap_err();
     assert!(gap.0.contains("DynamoDB no longer lists shard a"), "{gap:?}");
     // A shard that has ended need not be listed.
-    let lineage = Lineage::open(&known(&[("a", Known::Ended), ("b", at(0))]), &list(&[("b", "a")]), NOW).unwrap();
+    let lineage = Lineage::open(&known(&[("a", Progress::Ended), ("b", at(0))]), &list(&[("b", "a")]), NOW).unwrap();
     assert_eq!(ready(&lineage), ["b"]);
 }
 
@@ -73,12 +73,12 @@ fn unlisted_shard_that_has_not_ended_is_a_gap() {
 fn shard_with_unknown_parents_is_a_gap() {
     // `a` has ended, and its child `b` was trimmed before driftless read it. So `c` must not start as if nothing were
     // missing.
-    let gap = Lineage::open(&known(&[("a", Known::Ended)]), &list(&[("a", ""), ("c", "b")]), NOW).unwrap_err();
+    let gap = Lineage::open(&known(&[("a", Progress::Ended)]), &list(&[("a", ""), ("c", "b")]), NOW).unwrap_err();
     assert!(gap.0.contains("shard c follows b, which driftless has not read"), "{gap:?}");
     let gap = Lineage::open(&known(&[("a", at(1))]), &list(&[("a", ""), ("x", "")]), NOW).unwrap_err();
     assert!(gap.0.contains("changes before shard x may be missing"), "{gap:?}");
     // `x` never started, and its parent is no longer listed. So the first records of `x` may be trimmed, too.
-    let one = known(&[("a", Known::Ended), ("b", at(1))]);
+    let one = known(&[("a", Progress::Ended), ("b", at(1))]);
     assert!(Lineage::open(&one, &list(&[("b", "a"), ("x", "a")]), NOW).is_err());
     let late = Lineage::open(&one, &list(&[("a", ""), ("b", "a"), ("x", "a")]), NOW).unwrap();
     assert_eq!(self::late(&late), ["x"], "`x` must be read, because its parent is still listed");
@@ -106,39 +106,39 @@ fn later_listings_add_shards_but_never_remove_them() {
 #[test]
 fn ended_shard_is_named_until_listings_lack_it_for_long() {
     let whole = list(&[("a", ""), ("b", "a"), ("c", "b")]);
-    let from = known(&[("a", Known::Ended), ("b", Known::Ended), ("c", at(1))]);
+    let from = known(&[("a", Progress::Ended), ("b", Progress::Ended), ("c", at(1))]);
     let mut lineage = Lineage::open(&from, &whole, 0).unwrap();
     let named = |lineage: &Lineage| lineage.ended().map(str::to_owned).collect::<Vec<_>>();
     lineage.listed(&whole[1..], 100).unwrap();
-    lineage.tidy(100, 50);
+    lineage.forget_old_ends(100, 50);
     lineage.listed(&whole, 140).unwrap();
-    lineage.tidy(140, 50);
+    lineage.forget_old_ends(140, 50);
     lineage.listed(&whole[1..], 149).unwrap();
-    lineage.tidy(149, 50);
+    lineage.forget_old_ends(149, 50);
     lineage.listed(&whole[1..], 198).unwrap();
-    lineage.tidy(198, 50);
+    lineage.forget_old_ends(198, 50);
     assert_eq!(named(&lineage), ["a", "b"], "`a` must stay, because the listing at 140 had it again");
     lineage.listed(&whole[1..], 199).unwrap();
-    lineage.tidy(199, 50);
+    lineage.forget_old_ends(199, 50);
     assert_eq!(named(&lineage), ["b"]);
     // A later listing has `a` again, but not `b`. Then `a` is neither read again nor listed as ended.
     lineage.listed(&[whole[0].clone(), whole[2].clone()], 300).unwrap();
-    lineage.tidy(300, 50);
+    lineage.forget_old_ends(300, 50);
     assert_eq!((named(&lineage), ready(&lineage), lineage.late().len()), (vec!["b".to_owned()], vec!["c"], 0));
     lineage.listed(&whole[2..], 400).unwrap();
-    lineage.tidy(400 + 50 + KEPT, 50);
+    lineage.forget_old_ends(400 + 50 + KEPT, 50);
     assert_eq!(lineage.0.len(), 1, "ended shards must be forgotten at last");
 }
 
 #[test]
 fn forgotten_shard_in_a_late_listing_is_a_gap() {
     // `s` and `c` were forgotten. The listing has `s`, but lacks `c`, which would show that `s` has ended.
-    let from = known(&[("p", Known::Ended), ("t", at(1)), ("d", at(1))]);
+    let from = known(&[("p", Progress::Ended), ("t", at(1)), ("d", at(1))]);
     let listing = list(&[("p", ""), ("s", "p"), ("t", "p"), ("d", "c")]);
     let mut closed = listing.clone();
     closed[1].closed = true;
     let gap = Lineage::open(&from, &closed, NOW).unwrap_err();
-    assert!(gap.0.contains("whether it has read shard s, which follows p and has ended"), "{gap:?}");
+    assert!(gap.0.contains("whether it has read shard s, a closed shard that follows p"), "{gap:?}");
     // The same if the first listing lacked `s`.
     let mut lineage = Lineage::open(&from, &list(&[("p", ""), ("t", "p"), ("d", "")]), NOW).unwrap();
     assert!(lineage.listed(&closed, NOW).is_err());
@@ -152,7 +152,7 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
     lineage.listed(&over, NOW).unwrap();
     assert_eq!(late(&lineage), ["s"]);
     // A shard that any lane still knows was not forgotten.
-    let from = known(&[("p", Known::Ended), ("s", Known::Somewhere), ("t", at(1)), ("d", at(1))]);
+    let from = known(&[("p", Progress::Ended), ("s", Progress::InSomeLanes), ("t", at(1)), ("d", at(1))]);
     assert_eq!(late(&Lineage::open(&from, &closed, NOW).unwrap()), ["s"]);
 }
 
@@ -160,12 +160,12 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
 fn shards_after_a_gap_are_not_started() {
     // `g` has ended. Its child `p` was listed only after `p` had ended, too, and `c` follows `p`. The other child,
     // `p2`, is being read.
-    let from = known(&[("g", Known::Ended), ("p2", at(1))]);
+    let from = known(&[("g", Progress::Ended), ("p2", at(1))]);
     let mut lineage = Lineage::open(&from, &list(&[("g", ""), ("p2", "g")]), NOW).unwrap();
     let listing = list(&[("c", "p"), ("g", ""), ("p", "g"), ("p2", "g")]);
     for _ in 0..2 {
         let gap = lineage.listed(&listing, NOW).unwrap_err();
-        assert!(gap.0.contains("whether it has read shard p, which follows g and has ended"), "{gap:?}");
+        assert!(gap.0.contains("whether it has read shard p, a closed shard that follows g"), "{gap:?}");
         for (id, offset) in lineage.late() {
             lineage.announce(&id, offset);
         }
@@ -181,7 +181,7 @@ fn late_shard_is_dated_back_to_its_parents_end() {
     assert_eq!(lineage.late(), [("b".to_owned(), Offset::begin(7))]);
     // If the parent ended in an earlier process, the time of its end is unknown.
     let now = 1_000_000;
-    let from = known(&[("a", Known::Ended), ("b", at(1))]);
+    let from = known(&[("a", Progress::Ended), ("b", at(1))]);
     let lineage = Lineage::open(&from, &list(&[("a", ""), ("b", "a"), ("x", "a")]), now).unwrap();
     assert_eq!(lineage.late(), [("x".to_owned(), Offset::begin(now - OPEN))]);
 }
@@ -273,22 +273,22 @@ impl World {
 }
 
 /// What the reader sent, in order. Each entry is a shard with its position.
-type Log = Vec<(String, Known)>;
+type Log = Vec<(String, Progress)>;
 
-/// Returns what all lanes have passed: the lowest position of each shard, or `Somewhere` if a lane does not know the
+/// Returns what all lanes have passed: the lowest position of each shard, or `InSomeLanes` if a lane does not know the
 /// shard.
-fn met(lanes: &[BTreeMap<String, Known>]) -> BTreeMap<String, Known> {
+fn met(lanes: &[BTreeMap<String, Progress>]) -> BTreeMap<String, Progress> {
     let ids: BTreeSet<&String> = lanes.iter().flat_map(BTreeMap::keys).collect();
     let least = |id: &String| {
         let all = lanes.iter().map(|lane| lane.get(id));
         all.map(|known| match known {
-            None | Some(Known::Somewhere) => (0, Known::Somewhere),
-            Some(Known::At(offset)) => (1, Known::At(offset.clone())),
-            Some(Known::Ended) => (2, Known::Ended),
+            None | Some(Progress::InSomeLanes) => (0, Progress::InSomeLanes),
+            Some(Progress::At(offset)) => (1, Progress::At(offset.clone())),
+            Some(Progress::Ended) => (2, Progress::Ended),
         })
         .min_by(|(rank, known), (other, than)| {
             rank.cmp(other).then_with(|| match (known, than) {
-                (Known::At(one), Known::At(two)) => one.cmp(two),
+                (Progress::At(one), Progress::At(two)) => one.cmp(two),
                 _ => std::cmp::Ordering::Equal,
             })
         })
@@ -339,7 +339,7 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
                     log.push((child.clone(), at(0)));
                     lineage.announce(&child, offset(0));
                 }
-                log.push((id.clone(), Known::Ended));
+                log.push((id.clone(), Progress::Ended));
                 lineage.end(&id, NOW);
             }
         }
@@ -369,7 +369,7 @@ fn killed(seed: u64, forgets: bool) -> usize {
         world.step();
     }
     let right = world.listing(true);
-    let begin: BTreeMap<String, Known> = leaves(&right).into_iter().map(|id| (id.to_owned(), at(0))).collect();
+    let begin: BTreeMap<String, Progress> = leaves(&right).into_iter().map(|id| (id.to_owned(), at(0))).collect();
     let first = world.shards.len();
     let mut lanes = vec![begin.clone(); 3];
     // What each lane has received, over all attempts.
@@ -377,7 +377,7 @@ fn killed(seed: u64, forgets: bool) -> usize {
     for attempt in 0..12 {
         let from = met(&lanes);
         if forgets {
-            let over = |id: &String| from.get(id) == Some(&Known::Ended);
+            let over = |id: &String| from.get(id) == Some(&Progress::Ended);
             lanes.iter_mut().for_each(|lane| lane.retain(|id, _| !over(id)));
         }
         let from = met(&lanes);
@@ -399,8 +399,8 @@ fn killed(seed: u64, forgets: bool) -> usize {
             for (id, known) in &log[..passed] {
                 let old = lane.get(id).cloned();
                 let further = match (&old, known) {
-                    (Some(Known::Ended), _) => false,
-                    (Some(Known::At(old)), Known::At(new)) => new > old,
+                    (Some(Progress::Ended), _) => false,
+                    (Some(Progress::At(old)), Progress::At(new)) => new > old,
                     _ => true,
                 };
                 if further {
@@ -418,14 +418,14 @@ fn killed(seed: u64, forgets: bool) -> usize {
 
 /// Checks each shard that had no child at the beginning, and each later shard: all its records arrived in order, after
 /// those of its parent.
-fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Known>, taken: &Log) {
+fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Progress>, taken: &Log) {
     let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
     let mut ended: BTreeSet<&str> = BTreeSet::new();
     for (id, known) in taken {
         let shard = &world.shards[world.find(id)];
         match known {
-            Known::Ended => drop(ended.insert(id)),
-            Known::At(offset) => {
+            Progress::Ended => drop(ended.insert(id)),
+            Progress::At(offset) => {
                 let number: u64 = offset.number().map_or(0, |number| number.parse().unwrap());
                 if number > 0 {
                     let parent = shard.parent.map(|parent| &world.shards[parent]);
@@ -438,7 +438,7 @@ fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Known>
                     assert_eq!(number, before + 1, "seed {seed}: {id}");
                 }
             }
-            Known::Somewhere => unreachable!(),
+            Progress::InSomeLanes => unreachable!(),
         }
     }
     for (at, shard) in world.shards.iter().enumerate() {

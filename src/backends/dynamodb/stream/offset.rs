@@ -19,9 +19,9 @@ use crate::model::{PartitionId, Position};
 const DIGITS: usize = 40;
 /// Digits of the shortest sequence number that the service accepts.
 const SHORTEST: usize = 21;
-/// Digits of the time.
+/// How many digits the Unix time in a position has.
 const SECONDS: usize = 12;
-/// The last time that has this many digits.
+/// The latest time that fits into [`SECONDS`] digits.
 const LATEST: i64 = 999_999_999_999;
 
 /// The prefix of the names of this backend's partitions.
@@ -50,7 +50,7 @@ impl Offset {
     pub fn after(number: &str, seen: i64) -> Result<Self> {
         let digits = number.trim_start_matches('0').as_bytes();
         if digits.is_empty() || digits.len() > DIGITS || !digits.iter().all(u8::is_ascii_digit) {
-            return Err(Error::corrupt("read a record of the table's stream: its sequence number is not valid"));
+            return Err(Error::corrupt("cannot read a record of the table's stream: its sequence number is not valid"));
         }
         let mut offset = Self::begin(seen);
         offset.number[DIGITS - digits.len()..].copy_from_slice(digits);
@@ -87,12 +87,13 @@ impl Offset {
         Position::at(format!("{}/{:0SECONDS$}", self.digits(), self.seen))
     }
 
-    /// Reads a position of a checkpoint; `None` if some lane does not know the shard.
+    /// Parses a position of a checkpoint. Returns `None` for [`Position::Start`]: some lane has no position in the
+    /// shard.
     ///
     /// # Errors
     /// Corrupt if the position does not belong to a shard.
     pub fn read(position: &Position) -> Result<Option<Self>> {
-        let broken = || Error::corrupt("read the checkpoint of a shard: it is not valid for this version of driftless");
+        let broken = || Error::corrupt("cannot read the checkpoint of a shard: its format is unknown");
         let boundary = position.boundary().ok_or_else(broken)?;
         if boundary.is_empty() {
             return Ok(None);

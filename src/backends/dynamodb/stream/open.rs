@@ -2,8 +2,8 @@
 //!
 //! Every shard that was not read to its end must still exist, with all records after its position. To prove that, this
 //! module requests an iterator after the last record that was read. The service gives none if it has deleted later
-//! records. If no record of a shard was read yet, an iterator proves nothing. Then the time in the position must be
-//! less than a day ago.
+//! records. If no record of a shard was read yet, an iterator proves nothing. For such a shard, the time in its
+//! position must be less than a day ago.
 //!
 //! New shards appear in listings late. So if a shard seems to be missing, this module repeats the listing, within the
 //! limit [`STALE`].
@@ -12,13 +12,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{StreamSpecification, StreamViewType};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
-use super::api::{Listing, Streams, lost};
+use super::api::{Streams, lost};
 use super::breaks;
-use super::lineage::{Known, Lineage, leaves};
+use super::lineage::{Lineage, Progress, leaves};
 use super::offset::{self, Offset};
 use crate::backends::dynamodb::connect::Access;
 use crate::backends::dynamodb::describe::{Described, present};
@@ -36,7 +37,7 @@ const SLACK: i64 = 120;
 /// LIMIT: for how long a listing may lack a shard that exists, as a multiple of `stream_settle`. That is a minute and a
 /// half by default. The service's own client library waits for a little more than a minute.
 pub(super) const STALE: u32 = 45;
-/// LIMIT: the longest pause between two listings if a listing seems to lack something.
+/// LIMIT: the longest pause before the shards are listed again because a shard seems to be missing.
 const PAUSE: Duration = Duration::from_secs(10);
 /// LIMIT: iterators that are requested at the same time.
 const AT_ONCE: usize = 8;
@@ -54,21 +55,20 @@ pub(super) struct Opened {
 /// `manage` allows it, turns one on.
 ///
 /// # Errors
-/// Refused if there is no stream, or if its records lack the new state of items. Transient instead if there is no
-/// stream and `followed` is set, which means that the pipeline has followed one before. An operator may then turn it on
-/// again.
+/// Refused if there is no stream, or if its records lack the new state of items. `followed` is true if the pipeline has
+/// followed a stream before. Then a missing stream is Transient instead, because an operator may turn it on again.
 pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String> {
-    let table = present(access, access.table()).await?;
+    let table = present(access).await?;
     match followable(access.options(), &table) {
-        Ok(None) => switched_on(access).await,
+        Ok(None) => turn_on_stream(access).await,
         Ok(Some(arn)) => Ok(arn),
-        Err(_) if followed && table.shape.stream.is_none() => Err(Error::transient(none(access.options()))),
+        Err(_) if followed && table.shape.stream.is_none() => Err(Error::transient(no_stream(access.options()))),
         Err(error) => Err(error),
     }
 }
 
-/// Returns the ARN of a table's stream, if driftless can follow it. `None` if there is none and `manage` lets driftless
-/// turn one on.
+/// Returns the ARN of a table's stream, if driftless can follow it. Returns `None` if the stream is off and `manage`
+/// lets driftless turn it on.
 ///
 /// # Errors
 /// Refused if there is no stream, or if its records lack the new state of items.
@@ -79,23 +79,20 @@ pub(crate) fn followable(options: &Options, table: &Described) -> Result<Option<
     }
 }
 
-async fn switched_on(access: &Access) -> Result<String> {
+async fn turn_on_stream(access: &Access) -> Result<String> {
     let name = access.table();
     let attempt = format!("turn on the stream of table {name}");
-    let wanted = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
-    let wanted = wanted.build().map_err(|_| Error::bug(format!("{attempt}: the request is incomplete")))?;
-    let asked = access.send(&attempt, |client| {
-        let request = client.update_table().table_name(name).stream_specification(wanted.clone());
-        async move { request.send().await }
-    });
-    let done = asked.await;
+    let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
+    let stream = stream.build().map_err(|_| Error::bug(format!("cannot {attempt}: the request is incomplete")))?;
+    let update = |client: Client| client.update_table().table_name(name).stream_specification(stream.clone()).send();
+    let done = access.send(&attempt, update).await;
     // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
-    match stream_of(access.options(), &present(access, name).await?) {
+    match stream_of(access.options(), &present(access).await?) {
         Ok(arn) => {
             tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
             Ok(arn)
         }
-        Err(_) => Err(done.err().unwrap_or_else(|| Error::transient(format!("{attempt}: it is not on yet")))),
+        Err(_) => Err(done.err().unwrap_or_else(|| Error::transient(format!("cannot {attempt}: it is not on yet")))),
     }
 }
 
@@ -107,7 +104,7 @@ fn advice(options: &Options) -> String {
         options.table
     );
     match options.layout {
-        Layout::Teleport => format!("{by_hand}; Teleport does it, too, when it opens the table"),
+        Layout::Teleport => format!("{by_hand}; Teleport also turns one on when it opens the table"),
         Layout::Raw => by_hand,
     }
 }
@@ -117,16 +114,16 @@ fn stream_of(options: &Options, table: &Described) -> Result<String> {
     match (table.shape.stream.as_deref(), &table.stream) {
         (Some("NEW_IMAGE" | "NEW_AND_OLD_IMAGES"), Some(arn)) => Ok(arn.clone()),
         (Some(view), _) => Err(Error::refused(format!(
-            "follow table {name}: its stream is of type {view}, which lacks the new state of items; turn it off, then \
-             {advice}"
+            "cannot follow table {name}: its stream is of type {view}, which lacks the new state of items; turn the \
+             stream off, then {advice}"
         ))),
         // A restored table has no stream until one is switched on.
-        (None, _) => Err(Error::refused(none(options))),
+        (None, _) => Err(Error::refused(no_stream(options))),
     }
 }
 
-fn none(options: &Options) -> String {
-    format!("follow table {}: it has no stream; {}", options.table, advice(options))
+fn no_stream(options: &Options) -> String {
+    format!("cannot follow table {}: it has no stream; {}", options.table, advice(options))
 }
 
 /// Returns where a new pipeline begins to read: before the first record of every shard without children. So the
@@ -139,13 +136,13 @@ pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
     let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
     let first = streams.list(&arn).await?;
     if !first.is_on {
-        return Err(Error::transient(format!("begin to follow table {table}: its stream is being turned on")));
+        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream is being turned on")));
     }
     // After this pause, the listing has every shard that existed before the pause.
     sleep(streams.access().options().stream_settle).await;
     let listing = streams.list(&arn).await?;
     if listing.shards.is_empty() {
-        return Err(Error::transient(format!("begin to follow table {table}: its stream has no shard yet")));
+        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream has no shard yet")));
     }
     let begin = Offset::begin(first.second).position();
     Ok(leaves(&listing.shards).into_iter().map(|id| (offset::partition(&arn, id), begin.clone())).collect())
@@ -162,12 +159,12 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     let mut known = known(from, &arn).map_err(|error| error.during(&attempt))?;
     let mut listing = streams.list(&arn).await?;
     if known.is_empty() {
-        let begin = |id: &str| (id.to_owned(), Known::At(Offset::begin(listing.second)));
+        let begin = |id: &str| (id.to_owned(), Progress::At(Offset::begin(listing.second)));
         known = leaves(&listing.shards).into_iter().map(begin).collect();
     }
     // If a shard was read less than `stale` seconds ago, it exists, even if a listing lacks it.
-    let seen =
-        known.values().filter_map(|known| if let Known::At(offset) = known { Some(offset.seen()) } else { None }).max();
+    let seen_of = |progress: &Progress| if let Progress::At(offset) = progress { Some(offset.seen()) } else { None };
+    let seen = known.values().filter_map(seen_of).max();
     let (mut pause, mut looks) = (access.options().stream_settle, 0);
     let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
     let lineage = loop {
@@ -183,11 +180,11 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
         listing = streams.list(&arn).await?;
     };
     for (id, offset) in lineage.open_shards() {
-        refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}: shard {id}")))?;
+        refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}, shard {id}")))?;
     }
-    let iterators = proven(streams, &arn, &lineage).await?;
+    let iterators = proven_iterators(streams, &arn, &lineage).await?;
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
-    let table = table.ok_or_else(|| Error::transient(format!("{attempt}: it has just been deleted")))?;
+    let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: it has just been deleted")))?;
     let keys = Keys::of(access.options().layout, &table)?;
     Ok(Opened { arn, keys, table, lineage, iterators })
 }
@@ -196,12 +193,12 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
 /// service's time.
 pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
     if offset.is_begin() && second.saturating_sub(offset.seen()) > DAY - SLACK {
-        return Err(lost("read the first record", "DynamoDB keeps records for a day, and may have deleted it"));
+        return Err(lost("read the shard's first record", "DynamoDB keeps records for a day, and may have deleted it"));
     }
     Ok(())
 }
 
-async fn proven(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTreeMap<String, String>> {
+async fn proven_iterators(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTreeMap<String, String>> {
     let ready: Vec<(String, Offset)> = lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
     let prove = |(id, offset): (String, Offset)| async move {
         let iterator = Box::pin(streams.prove(arn, &id, &offset)).await?;
@@ -210,8 +207,8 @@ async fn proven(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTree
     stream::iter(ready.into_iter().map(prove)).buffer_unordered(AT_ONCE).try_collect().await
 }
 
-/// Returns what a checkpoint says about the shards of the stream `arn`.
-fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Known>> {
+/// Reads from a checkpoint how far each shard of the stream `arn` was read.
+fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
     let mut known = BTreeMap::new();
     let ours = from.iter().filter(|(partition, _)| !partition.is_engine());
     for (partition, position) in ours {
@@ -223,28 +220,13 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Known>> {
                  the table was replaced"
             )));
         };
-        let standing = match position {
-            Position::End => Known::Ended,
-            position => Offset::read(position)?.map_or(Known::Somewhere, Known::At),
+        let progress = match position {
+            Position::End => Progress::Ended,
+            position => Offset::read(position)?.map_or(Progress::InSomeLanes, Progress::At),
         };
-        known.insert(shard.to_owned(), standing);
+        known.insert(shard.to_owned(), progress);
     }
     Ok(known)
-}
-
-impl Listing {
-    /// Returns how many of the shards have no children.
-    pub(crate) fn open(&self) -> usize {
-        leaves(&self.shards).len()
-    }
-
-    /// Adds this listing to `lineage`. The lanes remember the end of a shard until all listings have lacked the shard
-    /// for `long` seconds. Returns a description of the gap, if the listing shows one.
-    pub(super) fn into_lineage(self, lineage: &mut Lineage, long: i64) -> Option<String> {
-        let missing = lineage.listed(&self.shards, self.second).err().map(|gap| gap.0);
-        lineage.tidy(self.second, long);
-        missing
-    }
 }
 
 #[cfg(test)]
@@ -261,8 +243,8 @@ mod tests {
         let walk = of(PartitionId::new("!snapshot/1"), Position::End);
         assert!(known(&walk, ARN).unwrap().is_empty());
         let ours = of(offset::partition(ARN, "s"), Offset::begin(5).position());
-        assert_eq!(known(&ours, ARN).unwrap()["s"], Known::At(Offset::begin(5)));
-        assert_eq!(known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Known::Somewhere);
+        assert_eq!(known(&ours, ARN).unwrap()["s"], Progress::At(Offset::begin(5)));
+        assert_eq!(known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Progress::InSomeLanes);
         for other in [offset::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
             assert_eq!(known(&of(other, Position::Start), ARN).unwrap_err().fault(), Fault::PositionLost);
         }

@@ -10,15 +10,14 @@ use super::api::{Page, ReadError, Streams};
 use super::offset::Offset;
 use crate::error::{Error, Result};
 
-/// LIMIT: records of a page, set by the service.
-const RECORDS: i32 = 1000;
 /// LIMIT: bytes of memory that a page of 1 MB takes while it is parsed. This decides how many pages are requested at
 /// the same time.
 const PAGE_BYTES: usize = 8 << 20;
 /// LIMIT: pages that are requested at the same time, however much memory there is.
 const AT_ONCE: usize = 16;
 
-/// The precision of the runtime's timers. A shorter sleep takes longer than it should.
+/// The precision of the runtime's timers. A page that is due within this time is requested at once, because a sleep
+/// would overshoot.
 const TICK: Duration = Duration::from_millis(1);
 
 /// The outcome of a request for a page.
@@ -30,7 +29,7 @@ pub(super) struct Answer {
     pub(super) page: Result<Page, ReadError>,
 }
 
-/// The pages of one stream that were requested and have not come yet.
+/// The page requests of one stream that are in flight.
 pub(super) struct Pages {
     streams: Streams,
     arn: String,
@@ -66,7 +65,7 @@ impl Pages {
                 },
             };
             let asked = Instant::now();
-            let page = streams.page(&shard, &iterator, RECORDS).await;
+            let page = streams.page(&shard, &iterator).await;
             Answer { shard, asked, iterator: Some(iterator), page }
         });
     }
@@ -74,6 +73,6 @@ impl Pages {
     /// Waits for the next answer; `None` if no page was requested. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Result<Answer>> {
         let answer = self.asked.join_next().await?;
-        Some(answer.map_err(|_| Error::bug("read a shard: the task that requests its pages has failed")))
+        Some(answer.map_err(|_| Error::bug("cannot read a shard: the task that requests its pages has failed")))
     }
 }

@@ -12,7 +12,8 @@ use crate::backends::dynamodb::layout::Keys;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Micros, Op};
 
-const USUAL: usize = 2 << 10;
+/// The bytes to reserve for an encoded item.
+const USUAL_BODY: usize = 2 << 10;
 
 /// Appends the change in `record` to `batch`, and marks the record's position. If another program wrote the item into
 /// Teleport's table, only the position is marked. `before` is the position of the record before. Returns the position
@@ -21,18 +22,17 @@ const USUAL: usize = 2 << 10;
 /// # Errors
 /// Corrupt if the record is invalid, or if it does not follow the record before.
 pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
-    let broken = |what: &str| Error::corrupt(format!("read a record of the table's stream: {what}"));
-    let said = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
-    let number = said.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
-    let made = said.approximate_creation_date_time;
+    let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
+    let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
+    let made = change.approximate_creation_date_time;
     let second = made.as_ref().map_or(before.seen(), |made| made.secs());
     let offset = Offset::after(&number, second)?;
     if !offset.follows(before) {
         return Err(broken("its sequence number does not follow that of the record before it"));
     }
     let at = made.map_or(0, |made| micros(made.secs(), made.subsec_nanos()));
-    let key = said.keys.ok_or_else(|| broken("it has no key"))?;
-    match (record.event_name, said.new_image) {
+    let key = change.keys.ok_or_else(|| broken("it has no key"))?;
+    match (record.event_name, change.new_image) {
         (Some(OperationType::Insert | OperationType::Modify), None) => {
             return Err(broken("it lacks the new state of the item"));
         }
@@ -46,7 +46,7 @@ pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, tab
         (event, Some(image)) => {
             let item = converted(image, 0)?;
             if let Some(key) = keys.key(&item)? {
-                let mut bytes = Vec::with_capacity(USUAL);
+                let mut bytes = Vec::with_capacity(USUAL_BODY);
                 body::encode(&item, &keys.names(), &mut bytes)?;
                 batch.push(Op::Put, event == Some(OperationType::Insert), table, &key, &bytes, at);
             }
@@ -68,9 +68,7 @@ fn converted(all: std::collections::HashMap<String, Streamed>, depth: u32) -> Re
 /// variants.
 fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
     if depth > DEPTH {
-        return Err(Error::corrupt(
-            "read a record of the table's stream: its maps and lists are nested deeper than DynamoDB allows",
-        ));
+        return Err(broken("its maps and lists are nested deeper than DynamoDB allows"));
     }
     Ok(match value {
         Streamed::S(text) => AttributeValue::S(text),
@@ -85,12 +83,12 @@ fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
             AttributeValue::L(all.into_iter().map(|value| convert(value, depth + 1)).collect::<Result<_>>()?)
         }
         Streamed::M(all) => AttributeValue::M(converted(all, depth + 1)?),
-        _ => {
-            return Err(Error::corrupt(
-                "read a record of the table's stream: this version of driftless does not know the type of an attribute",
-            ));
-        }
+        _ => return Err(broken("an attribute has a type that driftless does not know")),
     })
+}
+
+fn broken(what: &str) -> Error {
+    Error::corrupt(format!("cannot read a record of the table's stream: {what}"))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //! throttles them. So after each answer, driftless waits at least for the configured pause before it requests the next
 //! page. For a quiet shard, the pause grows to a second.
 //!
-//! When the service throttles driftless, the shortest pause doubles, which leaves room for other readers. It halves
-//! again every minute.
+//! When the service throttles driftless, the shortest pause doubles, which leaves room for other readers. That pause
+//! halves again every minute.
 
 use std::time::Duration;
 
@@ -26,11 +26,11 @@ const HALF_LIFE: Duration = Duration::from_secs(60);
 /// How many records a page had. This decides the pause before the next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageSize {
-    /// Many records; or none, but the next page may have some.
+    /// The next page probably has records: this page had many, or it was empty in the middle of a shard.
     Plenty,
-    /// Some records.
+    /// The page had a few records.
     Some,
-    /// No records, and the next page is unlikely to have any.
+    /// The page was empty, and the next page is unlikely to have records.
     Nothing,
 }
 
@@ -70,7 +70,8 @@ impl Schedule {
         self.due
     }
 
-    /// Returns when the next request is due if a caller waits for records that were written before `since`.
+    /// Returns when the next request is due if a caller needs a page that is requested at `since` or later. That may be
+    /// sooner than [`Schedule::due`], but still respects the shortest pause and any backoff.
     pub fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| (answered + SOON.max(self.min_pause())).max(since));
         self.due.min(soonest.max(self.not_before))

@@ -27,9 +27,9 @@ struct Running {
 pub(crate) struct Shared {
     running: watch::Sender<Option<Running>>,
     tails: AtomicU64,
-    /// Whether there is or will be a tail in this process.
+    /// Whether this process has opened a tail, or will open one.
     expected: AtomicBool,
-    concern: Mutex<Option<String>>,
+    problem: Mutex<Option<String>>,
 }
 
 impl Shared {
@@ -39,7 +39,7 @@ impl Shared {
         self.expected.store(true, Ordering::Relaxed);
     }
 
-    /// Registers a new tail; returns its number.
+    /// Registers a new tail as the running one. Returns a number that identifies the tail in [`Shared::end`].
     pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<HeadRequest>) -> u64 {
         self.expect();
         // ORDERING: Relaxed: each tail only needs a number of its own.
@@ -49,18 +49,12 @@ impl Shared {
     }
 
     pub(super) fn end(&self, number: u64) {
-        self.running.send_if_modified(|running| {
-            let ours = running.as_ref().is_some_and(|running| running.number == number);
-            if ours {
-                *running = None;
-            }
-            ours
-        });
-        self.set_concern(None);
+        self.running.send_if_modified(|running| running.take_if(|running| running.number == number).is_some());
+        self.set_problem(None);
     }
 
-    /// Waits until the running tail has found the head, and returns the head. If this process has not opened the tail
-    /// yet, waits for that, too. `None` if this process never opens one.
+    /// Waits until the running tail has found the head, and returns the head. If the tail is not open yet, first waits
+    /// until it is. Returns `None` if this process does not follow the stream.
     pub(crate) async fn head(&self) -> Result<Option<Checkpoint>> {
         // ORDERING: Relaxed, see `expect`.
         if !self.expected.load(Ordering::Relaxed) {
@@ -79,16 +73,16 @@ impl Shared {
                 }
             }
             // This cannot fail, because `self` holds the sender.
-            running.changed().await.map_err(|_| Error::bug("ask for a head: the source is gone"))?;
+            running.changed().await.map_err(|_| Error::bug("cannot ask for a head: the source is gone"))?;
         }
     }
 
-    pub(super) fn set_concern(&self, about: Option<String>) {
-        *self.concern.lock().unwrap_or_else(PoisonError::into_inner) = about;
+    pub(super) fn set_problem(&self, problem: Option<String>) {
+        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
     /// Returns a problem that the operator must fix, if there is one.
-    pub(crate) fn concern(&self) -> Option<String> {
-        self.concern.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

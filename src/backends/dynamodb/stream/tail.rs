@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::api::Streams;
-use super::follow::{Begin, Follower};
+use super::follow::Follower;
 use super::shared::Shared;
 use crate::backends::tail::TaskTail;
 use crate::error::Result;
@@ -16,7 +16,7 @@ use crate::pool::Pool;
 pub(crate) async fn open(streams: &Streams, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
     let opened = super::open::open(streams, from).await?;
     let (ask, head_requests) = mpsc::unbounded_channel();
-    let begin = Begin { streams: streams.clone(), shared: Arc::clone(shared), pool: pool.clone(), opened };
-    let (number, shared) = (shared.begin(ask), Arc::clone(shared));
-    Ok(TaskTail::start(|out| Follower::new(begin, head_requests, out).run(), move || shared.end(number)))
+    let (number, at_end) = (shared.begin(ask), Arc::clone(shared));
+    let follow = |out| Follower::new(streams, shared, pool, opened, head_requests, out).run();
+    Ok(TaskTail::start(follow, move || at_end.end(number)))
 }

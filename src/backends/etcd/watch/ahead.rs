@@ -29,13 +29,13 @@ use crate::source::Fut;
 const SERVER_BATCH: i64 = 1_000;
 /// LIMIT: watches that read ahead at the same time. Each may buffer a whole window of an HTTP/2 stream.
 const AHEAD: usize = 3;
-/// How many watches a connection has at a time. The connection must be able to buffer the data of all of them.
+/// The most watches that are open on one connection. The connection's flow-control window must have room for them all.
 pub(in crate::backends::etcd) const WATCHES: u32 = AHEAD as u32 + 2;
 /// How long to wait before opening another read-ahead watch after one has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns where the next read-ahead watch starts: [`SERVER_BATCH`] revisions after `begins`, the start of the last
-/// watch. Returns `None` if the server does not have a full batch of revisions for it.
+/// Returns the revision at which the next read-ahead watch starts: [`SERVER_BATCH`] revisions after `begins`, where the
+/// previous watch starts. Returns `None` if less than a full batch lies between that revision and `newest`.
 fn next(begins: i64, newest: i64) -> Option<i64> {
     Some(begins + SERVER_BATCH).filter(|next| *next + SERVER_BATCH <= newest)
 }
@@ -45,7 +45,7 @@ fn helps(start: i64, cursor: i64) -> bool {
     cursor + 1 - start < SERVER_BATCH / 2
 }
 
-/// What [`Ahead::ready`] waited for.
+/// What [`ReadAhead::ready`] waited for.
 pub(super) enum Ready {
     /// Another watch was opened, or opening it failed.
     Made(Result<(i64, Box<Link>)>),
@@ -53,15 +53,15 @@ pub(super) enum Ready {
     Delivering,
 }
 
-/// The watches that have read ahead, and wait until the stream reaches them.
-pub(super) struct Ahead {
+/// Extra watches that start at later revisions. They buffer events until the stream reaches their start.
+pub(super) struct ReadAhead {
     /// The watches in order, each with its first revision.
     links: VecDeque<(i64, Box<Link>)>,
     making: Option<Fut<'static, (i64, Box<Link>)>>,
     paused_until: Instant,
 }
 
-impl Ahead {
+impl ReadAhead {
     /// Creates an empty set of watches. No watch is opened before the time `paused_until`.
     pub(super) fn new(paused_until: Instant) -> Self {
         Self { links: VecDeque::new(), making: None, paused_until }
@@ -74,18 +74,19 @@ impl Ahead {
         }
         let begins = self.links.back().map_or(link.assembler.cursor() + 1, |(start, _)| *start);
         let Some(start) = next(begins, newest) else { return };
-        let made = link.again(reader, start - 1);
+        let made = link.open_another(reader, start - 1);
         self.making = Some(Box::pin(async move { Ok((start, made.await?)) }));
     }
 
-    /// Waits for one of two events. If a watch was opened, call [`Ahead::take`]. If the next watch for a stream at
-    /// `cursor` has begun to deliver, call [`Ahead::turn`]. Cancel-safe.
+    /// Waits until a new watch has opened, or until the next watch for a stream at the revision `cursor` begins to
+    /// deliver. The caller must then call [`ReadAhead::take`] in the first case, and [`ReadAhead::take_next_watch`] in
+    /// the second. Cancel-safe.
     pub(super) async fn ready(&mut self, cursor: i64) -> Ready {
         let Self { links, making, .. } = self;
         let delivering = async {
             match links.front_mut().filter(|(start, _)| *start <= cursor + 1) {
-                // `turn` repeats this call, and handles its error.
-                Some((_, link)) => drop(link.begins().await),
+                // `take_next_watch` repeats this call, and handles its error.
+                Some((_, link)) => drop(link.first_response().await),
                 None => pending().await,
             }
         };
@@ -95,25 +96,25 @@ impl Ahead {
         }
     }
 
-    /// Takes the result of opening a watch.
+    /// Adds a newly opened watch. If opening it failed, drops all read-ahead watches and pauses.
     pub(super) fn take(&mut self, made: Result<(i64, Box<Link>)>, now: Instant) {
         self.making = None;
         match made {
             Ok(made) => self.links.push_back(made),
             Err(error) => {
-                tracing::debug!(%error, "could not open a watch that reads ahead");
+                tracing::debug!(%error, "cannot open a watch that reads ahead");
                 *self = Self::new(now + RETRY_PAUSE);
             }
         }
     }
 
     /// Returns the watch to which a stream at `cursor` must switch now, if one has begun to deliver.
-    pub(super) fn turn(&mut self, now: Instant, cursor: i64) -> Option<Box<Link>> {
+    pub(super) fn take_next_watch(&mut self, now: Instant, cursor: i64) -> Option<Box<Link>> {
         while self.links.front().is_some_and(|(start, _)| !helps(*start, cursor)) {
             self.links.pop_front();
         }
         let (_, link) = self.links.front_mut().filter(|(start, _)| *start <= cursor + 1)?;
-        if let Err(error) = link.begins().now_or_never()? {
+        if let Err(error) = link.first_response().now_or_never()? {
             tracing::debug!(%error, place = cursor, "dropped a read-ahead watch that failed");
             *self = Self::new(now + RETRY_PAUSE);
             return None;

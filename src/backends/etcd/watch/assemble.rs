@@ -4,19 +4,20 @@
 //! it is marked as a fragment. The last revision of a fragment continues in the next answer, and is held until it is
 //! whole.
 //!
-//! An answer without events names the server's revision. If the server sends such answers in order with events, the
-//! stream can resume from that revision. Otherwise the answer is only a keepalive.
+//! An answer without events is a progress notification: it holds the server's revision. If the server sends these in
+//! order with events, the stream can resume from that revision. Otherwise a notification is only a keepalive.
 //!
 //! Events that were delivered before are dropped: a member that was disconnected may send them again (etcd#15271,
-//! #20221). If all keys are watched, each revision follows the one before it, and a missing one was lost on the way
+//! #20221). If all keys are watched, revisions must be consecutive. A gap then means that the server has lost events
 //! (etcd#17529).
 
 use etcd_client::proto::{PbEvent, PbWatchResponse};
 
+use super::ATTEMPT;
 use crate::error::{Error, Result};
 
-/// LIMIT: bytes of one revision that are held until it is whole. The server's `max-request-bytes` bounds a
-/// transaction, by default at 1.5 MiB. A transaction beyond our limit is an error.
+/// LIMIT: how many bytes the assembler buffers for one revision (one transaction) that arrives in fragments. A larger
+/// transaction is an error. By default, the server's `max-request-bytes` limits a transaction to 1.5 MiB.
 const HELD_MAX: usize = 128 << 20;
 
 /// What a response of the watch means for the stream.
@@ -24,7 +25,7 @@ const HELD_MAX: usize = 128 << 20;
 pub enum Update {
     /// The watch was created.
     Created,
-    /// The watch is alive. The answer says nothing else.
+    /// The response shows that the watch is alive, but does not advance the stream.
     Alive,
     /// The events of whole revisions, in order, and the last of these revisions.
     Revisions(Vec<PbEvent>, i64),
@@ -41,7 +42,7 @@ pub enum Update {
 pub struct Assembler {
     /// The last revision that was delivered whole.
     cursor: i64,
-    /// Whether the stream can continue from the revision in an answer without events.
+    /// Whether the server's progress notifications are reliable, so that the stream can resume from their revision.
     in_order: bool,
     /// Whether all keys are watched, so that no revision may be missing.
     dense: bool,
@@ -50,8 +51,8 @@ pub struct Assembler {
 }
 
 impl Assembler {
-    /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the stream can continue
-    /// from the revision in an answer without events. `dense`: all keys are watched.
+    /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the server's progress
+    /// notifications are reliable. `dense`: all keys are watched.
     pub fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
         Self { cursor, in_order, dense, held: Vec::new(), bytes: 0 }
     }
@@ -117,17 +118,15 @@ impl Assembler {
             return Ok(());
         }
         if self.held.last().is_some_and(|last| revision(last) > at) {
-            return Err(Error::transient("follow an etcd cluster: the watch delivered revisions out of order"));
+            return Err(Error::transient(format!("cannot {ATTEMPT}: the watch delivered revisions out of order")));
         }
         if self.dense && at > self.held.last().map_or(self.cursor, revision) + 1 {
-            return Err(Error::transient(format!(
-                "follow an etcd cluster: the watch left out changes before revision {at}"
-            )));
+            return Err(Error::transient(format!("cannot {ATTEMPT}: the watch left out changes before revision {at}")));
         }
         self.bytes += size(&event);
         if self.bytes > HELD_MAX && self.held.first().is_some_and(|first| revision(first) == at) {
             return Err(Error::rejected(format!(
-                "follow an etcd cluster: the transaction of revision {at} has more than {} MiB",
+                "cannot {ATTEMPT}: the transaction of revision {at} has more than {} MiB",
                 HELD_MAX >> 20
             )));
         }

@@ -4,19 +4,19 @@
 //! if many leases are due at once, or if the destination is slow. When only a third is left, the lease is overdue, and
 //! driftless reports it.
 //!
-//! A lease that has ended is read once more after a while. After an election it is read at once, because a new leader
-//! restarts leases whose keys are still there.
+//! A new leader restarts an expired lease if its keys were not deleted yet. So an expired lease is read once more:
+//! after a while, or at once after an election.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backends::etcd::lease::Ends;
+use crate::backends::etcd::lease::LeaseEnd;
 use crate::model::Micros;
 
-/// LIMIT: leases that are tracked, some 150 bytes each. Beyond that, the same number of leases can wait in a queue of
-/// ids. They count as overdue until there is room to track them.
+/// LIMIT: leases that are tracked, some 150 bytes each. As many further leases can wait in a queue, by id only. Waiting
+/// leases count as overdue.
 const MAX_TRACKED: usize = 200_000;
 /// LIMIT: no lease is read more often than this, however short it is.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,17 +25,17 @@ const GONE: Duration = Duration::from_secs(10);
 
 /// The leases of a stream, in the order in which they are read again.
 #[derive(Debug, Default)]
-pub struct Due {
+pub struct LeaseSchedule {
     leases: HashMap<i64, Lease>,
     order: BTreeSet<(Instant, i64)>,
-    /// Leases that are not tracked, because there are already [`MAX_TRACKED`].
+    /// Leases that wait to be tracked, because the schedule already holds [`MAX_TRACKED`] leases.
     beyond: BTreeSet<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// The end that the stream last delivered with all keys of the lease.
-    delivered: Ends,
+    /// The expiry time with which the stream last delivered all keys of the lease.
+    delivered: LeaseEnd,
     due: Instant,
     /// When the lease becomes overdue: after two thirds of the time that it had left at the last read.
     late: Instant,
@@ -43,9 +43,9 @@ struct Lease {
     gone: bool,
 }
 
-impl Due {
+impl LeaseSchedule {
     /// Notes that the stream delivers one key of the lease, with the expiry `ends`.
-    pub fn delivered(&mut self, lease: i64, ends: Ends, now: Instant, wall: Micros) {
+    pub fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) {
         match self.leases.get(&lease) {
             // The stream has not delivered the lease's other keys with this end yet.
             Some(known) if known.delivered != ends => self.set(lease, Lease { due: now, ..*known }),
@@ -57,13 +57,13 @@ impl Due {
             }
             None => {
                 let (due, late) = plan(ends, now, wall);
-                self.set(lease, Lease { delivered: ends, due, late, gone: ends == Ends::Gone });
+                self.set(lease, Lease { delivered: ends, due, late, gone: ends == LeaseEnd::Gone });
             }
         }
     }
 
-    /// Takes up to `most` leases that are due to be read. The caller must pass each to [`Due::answered`] or
-    /// [`Due::failed`].
+    /// Takes up to `most` leases that are due to be read. The caller must pass each to [`LeaseSchedule::answered`] or
+    /// [`LeaseSchedule::failed`].
     pub fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
         let due: Vec<i64> =
             self.order.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, lease)| *lease).collect();
@@ -75,11 +75,11 @@ impl Due {
         due
     }
 
-    /// Records the end of a lease from [`Due::take`]. Returns true if that end has changed: the stream must then
-    /// deliver all keys of the lease again.
-    pub fn answered(&mut self, lease: i64, ends: Ends, now: Instant, wall: Micros) -> bool {
+    /// Records etcd's answer about a lease that [`LeaseSchedule::take`] returned. Returns true if the lease now ends at
+    /// a different time: the stream must then deliver all its keys again.
+    pub fn answered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) -> bool {
         let Some(known) = self.leases.get(&lease).copied() else { return false };
-        if ends == Ends::Gone {
+        if ends == LeaseEnd::Gone {
             let late = known.late.max(now + 2 * GONE);
             match known.gone {
                 true => self.forget(lease, now),
@@ -92,7 +92,7 @@ impl Due {
         instant(known.delivered) != instant(ends)
     }
 
-    /// Notes that the cluster did not answer for a lease from [`Due::take`].
+    /// Notes that the cluster did not answer for a lease from [`LeaseSchedule::take`].
     pub fn failed(&mut self, lease: i64, now: Instant) {
         if let Some(known) = self.leases.get(&lease) {
             self.set(lease, Lease { due: now + Duration::from_secs(1), ..*known });
@@ -119,17 +119,18 @@ impl Due {
         self.beyond.len() + self.late(now)
     }
 
-    /// Returns how many tracked leases will be overdue at `at` if they are not read again before.
+    /// Returns how many tracked leases became overdue before the time `at`, and have not been read since.
     pub fn late(&self, at: Instant) -> usize {
-        self.leases.values().filter(|lease| lease.late < at && lease.delivered != Ends::Gone).count()
+        self.leases.values().filter(|lease| lease.late < at && lease.delivered != LeaseEnd::Gone).count()
     }
 
-    /// Drops a lease that is gone, which makes room for one beyond [`MAX_TRACKED`].
+    /// Drops a lease that no longer exists. If other leases wait because of [`MAX_TRACKED`], starts to track one of
+    /// them.
     fn forget(&mut self, lease: i64, now: Instant) {
         self.leases.remove(&lease);
         if let Some(next) = self.beyond.pop_first() {
-            // `Ends::Gone` differs from every real end, so the stream will deliver all keys of this lease.
-            self.set(next, Lease { delivered: Ends::Gone, due: now, late: now + GONE, gone: false });
+            // `LeaseEnd::Gone` differs from every real end, so the stream will deliver all keys of this lease.
+            self.set(next, Lease { delivered: LeaseEnd::Gone, due: now, late: now + GONE, gone: false });
         }
     }
 
@@ -141,18 +142,18 @@ impl Due {
     }
 }
 
-fn instant(ends: Ends) -> Option<Micros> {
+fn instant(ends: LeaseEnd) -> Option<Micros> {
     match ends {
-        Ends::At(at, _) => Some(at),
-        Ends::Gone => None,
+        LeaseEnd::At(at, _) => Some(at),
+        LeaseEnd::Gone => None,
     }
 }
 
 /// Returns when to read a lease again, and when that is overdue.
-fn plan(ends: Ends, now: Instant, wall: Micros) -> (Instant, Instant) {
+fn plan(ends: LeaseEnd, now: Instant, wall: Micros) -> (Instant, Instant) {
     let left = match ends {
-        Ends::At(at, _) => Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0)),
-        Ends::Gone => return (now + GONE, now + 2 * GONE),
+        LeaseEnd::At(at, _) => Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0)),
+        LeaseEnd::Gone => return (now + GONE, now + 2 * GONE),
     };
     // LIMIT: even a lease of many years is read once a day. An `Instant` could not express a time that far away.
     let left = left.min(Duration::from_secs(2 * 86_400));
@@ -165,8 +166,8 @@ mod tests {
 
     const T: Micros = 1_775_044_800_000_000;
 
-    fn at(seconds: i64) -> Ends {
-        Ends::At(T + seconds * 1_000_000, 60)
+    fn at(seconds: i64) -> LeaseEnd {
+        LeaseEnd::At(T + seconds * 1_000_000, 60)
     }
 
     fn secs(seconds: u64) -> Duration {
@@ -175,7 +176,7 @@ mod tests {
 
     #[test]
     fn lease_is_read_again_at_half_of_its_time() {
-        let (mut due, begin) = (Due::default(), Instant::now());
+        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
         due.delivered(7, at(60), begin, T);
         assert!(due.take(begin + secs(29), 9).is_empty());
         assert_eq!(due.next(), Some(begin + secs(30)));
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn changed_lease_end_is_read_again_for_all_its_keys() {
-        let (mut due, begin) = (Due::default(), Instant::now());
+        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
         due.delivered(7, at(60), begin, T);
         due.delivered(7, at(60), begin, T);
         assert_eq!(due.next(), Some(begin + secs(30)));
@@ -207,11 +208,11 @@ mod tests {
 
     #[test]
     fn ended_lease_is_checked_once_more_then_forgotten() {
-        let (mut due, begin) = (Due::default(), Instant::now());
+        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
         due.delivered(7, at(1), begin, T);
         let mut now = begin + secs(5);
         assert_eq!(due.take(now, 9), [7]);
-        assert!(!due.answered(7, Ends::Gone, now, T));
+        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
         assert!(due.take(now + secs(9), 9).is_empty(), "an ended lease must wait for its next check");
         due.all(now);
         assert_eq!(
@@ -219,13 +220,13 @@ mod tests {
             [7],
             "an election must make the lease due, because a new leader may have extended it"
         );
-        assert!(!due.answered(7, Ends::Gone, now, T));
+        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
         now += GONE;
         assert_eq!(due.take(now, 9), [7]);
-        assert!(!due.answered(7, Ends::Gone, now, T));
+        assert!(!due.answered(7, LeaseEnd::Gone, now, T));
         assert_eq!(due.next(), None, "the lease must be forgotten");
         // The stream delivers the keys of a lease that a new leader extended.
-        due.delivered(8, Ends::Gone, begin, T);
+        due.delivered(8, LeaseEnd::Gone, begin, T);
         due.all(begin);
         assert_eq!(due.take(begin, 9), [8]);
         assert!(due.answered(8, at(60), begin, T));
@@ -233,7 +234,7 @@ mod tests {
 
     #[test]
     fn leases_beyond_the_limit_are_overdue_until_there_is_room() {
-        let (mut due, begin) = (Due::default(), Instant::now());
+        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
         due.delivered(0, at(1), begin, T);
         for lease in (1..=MAX_TRACKED as i64).chain([MAX_TRACKED as i64]) {
             due.delivered(lease, at(600), begin, T);
@@ -242,7 +243,7 @@ mod tests {
         let (ended, now) = (begin + secs(1), begin + secs(1) + GONE);
         for asked in [ended, now] {
             assert_eq!(due.take(asked, 9), [0]);
-            due.answered(0, Ends::Gone, asked, T);
+            due.answered(0, LeaseEnd::Gone, asked, T);
         }
         assert_eq!(due.overdue(now), 0);
         assert_eq!(due.take(now, 9), [MAX_TRACKED as i64]);
@@ -251,7 +252,7 @@ mod tests {
 
     #[test]
     fn election_makes_all_leases_due_within_the_budget() {
-        let (mut due, begin) = (Due::default(), Instant::now());
+        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
         for lease in 0..10 {
             due.delivered(lease, at(600), begin, T);
         }

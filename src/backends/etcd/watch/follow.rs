@@ -18,17 +18,18 @@ use metrics::gauge;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::ahead::{Ahead, Ready};
+use super::ahead::{ReadAhead, Ready};
 use super::assemble::Update;
 use super::health::{Action, Health};
 use super::link::{Link, compacted, refused};
-use super::poll;
 use super::refresh::{Refresh, Rows};
 use super::shared::Shared;
 use super::tail::reopen;
-use crate::backends::etcd::lease::{self, Ends};
+use super::{ATTEMPT, poll};
+use crate::backends::etcd::lease::{self, LeaseEnd};
 use crate::backends::etcd::position;
 use crate::backends::etcd::read::Reader;
+use crate::backends::tail::TaskTail;
 use crate::backoff::Backoff;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
@@ -40,8 +41,8 @@ use crate::telemetry::{self, names};
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
-/// LIMIT: how long a slow consumer may block the watch. After that, the task reopens the watch, or fails if it is too
-/// far behind. The reason: a member accepts no writes while it reads the backlog of a watch.
+/// LIMIT: how long a slow consumer may block the watch. After that, the task reopens the watch, or fails if the stream
+/// is too far behind. The backlog must stay small, because an etcd member accepts no writes while it reads one.
 const STALLED: Duration = Duration::from_secs(60);
 /// etcd's codes for the two event types.
 const PUT: i32 = 0;
@@ -58,66 +59,66 @@ pub(super) struct Follower {
     partition: PartitionId,
     table: Arc<Table>,
     link: Link,
-    ahead: Ahead,
+    ahead: ReadAhead,
     health: Health,
     /// The highest revision seen in a response of the watch.
     newest: i64,
-    wanted: watch::Receiver<i64>,
-    looking: Option<Fut<'static, (u64, i64)>>,
+    target: watch::Receiver<i64>,
+    newest_request: Option<Fut<'static, (u64, i64)>>,
     refresh: Refresh,
     /// The newest Raft term that the task knows. When it grows, all leases become due.
     term: u64,
     batch: Option<Batch>,
     /// The position at which the next batch begins.
     base: Position,
-    /// The time in the last position after a renewed lease, see [`position::between`].
+    /// The timestamp of the last lease renewal that the stream delivered. It is part of that renewal's position, see
+    /// [`position::between`].
     stamp: Micros,
-    counted: Instant,
+    next_count: Instant,
     /// Whether the consumer paused for longer than [`STALLED`].
     stalled: bool,
 }
 
-pub(super) struct Begin {
-    pub(super) reader: Reader,
-    pub(super) shared: Arc<Shared>,
-    pub(super) tail: u64,
-    pub(super) pool: Pool,
-    pub(super) cluster: u64,
-    pub(super) from: Position,
-    /// Whether the destination already has a part of the next transaction.
-    pub(super) half: bool,
-    pub(super) link: Link,
-}
-
 impl Follower {
-    pub(super) fn new(begin: Begin, out: mpsc::Sender<Result<Batch>>) -> Self {
-        let Begin { reader, shared, tail, pool, cluster, from, half, link } = begin;
-        let now = Instant::now();
-        shared.complain(link.complaint.clone());
-        Self {
-            health: Health::new(now, link.assembler.cursor(), link.answering, link.reaching),
-            newest: 0,
-            wanted: shared.wanted(),
-            refresh: Refresh::new(&reader, half.then(|| link.assembler.cursor())),
-            term: reader.leases.term(),
-            partition: position::partition(cluster),
+    /// Starts the task that reads `link`, a watch that begins after the position `from`. `newest`: the cluster's newest
+    /// revision. `partial`: the destination already has a part of the next transaction.
+    pub(super) fn start(
+        reader: &Reader,
+        shared: &Arc<Shared>,
+        pool: &Pool,
+        link: Link,
+        from: Position,
+        newest: i64,
+        partial: bool,
+    ) -> TaskTail {
+        let (tail, now, cursor) = (shared.begin(newest), Instant::now(), link.assembler.cursor());
+        shared.set_watch_warning(link.watch_warning.clone());
+        let follower = |out: mpsc::Sender<Result<Batch>>| Self {
+            reader: reader.clone(),
+            shared: Arc::clone(shared),
+            tail,
+            pool: pool.clone(),
+            out,
+            cluster: link.live.cluster,
+            partition: position::partition(link.live.cluster),
             table: Arc::default(),
-            looking: None,
+            ahead: ReadAhead::new(now),
+            health: Health::new(now, cursor, link.answering, link.reaching),
+            link,
+            newest: 0,
+            target: shared.target(),
+            newest_request: None,
+            refresh: Refresh::new(reader, partial.then_some(cursor)),
+            term: reader.leases.term(),
             batch: None,
             // Positions must never go back, even if the clock was set back.
             stamp: position::time(&from),
             base: from,
-            counted: now,
+            next_count: now,
             stalled: false,
-            reader,
-            shared,
-            tail,
-            pool,
-            out,
-            cluster,
-            ahead: Ahead::new(now),
-            link,
-        }
+        };
+        let at_end = Arc::clone(shared);
+        TaskTail::start(|out| follower(out).run(), move || at_end.end(tail))
     }
 
     /// Follows the cluster until the consumer is gone, or until an error, which it sends to the consumer.
@@ -130,8 +131,8 @@ impl Follower {
 
     async fn follow(&mut self) -> Result<Infallible> {
         // Send the consumer a position at once, because the cluster may stay quiet forever.
-        let stands = self.base.clone();
-        self.current_batch().await.mark(stands);
+        let start = self.base.clone();
+        self.current_batch().await.mark(start);
         loop {
             self.step().await?;
         }
@@ -143,14 +144,14 @@ impl Follower {
             return self.reconnect(&Error::transient("driftless has not read from the watch for a minute")).await;
         }
         let now = Instant::now();
-        if now >= self.counted {
+        if now >= self.next_count {
             self.count(now);
         }
-        self.look_at_term(now);
+        self.check_term(now);
         if self.refresh.next(now).is_some_and(|due| due <= now) {
             self.refresh.begin(now);
         }
-        let mut until = self.refresh.next(now).map_or(self.counted, |due| due.min(self.counted));
+        let mut until = self.refresh.next(now).map_or(self.next_count, |due| due.min(self.next_count));
         match self.health.next_action(now) {
             Action::Wait(due) => until = until.min(due),
             Action::Ask => self.ask(now).await,
@@ -165,25 +166,24 @@ impl Follower {
                 }
                 if self.refresh.is_settled() {
                     self.send_batch().await?;
-                    self.shared.settle(self.tail);
+                    self.shared.set_pending(self.tail, false);
                 }
             }
-            newest = poll(&mut self.looking) => {
-                self.looking = None;
-                match newest {
-                    Ok((cluster, revision)) if cluster == self.cluster => self.health.want(Instant::now(), revision),
-                    // A failed request for the newest revision says nothing about the watch.
-                    _ => {}
+            newest = poll(&mut self.newest_request) => {
+                self.newest_request = None;
+                // A failed request for the newest revision says nothing about the watch.
+                if let Ok((cluster, revision)) = newest && cluster == self.cluster {
+                    self.health.raise_target(Instant::now(), revision);
                 }
             }
             ready = self.ahead.ready(cursor) => match ready {
                 Ready::Made(made) => self.ahead.take(made, Instant::now()),
-                Ready::Delivering => self.change_over(Instant::now()),
+                Ready::Delivering => self.switch_watch(Instant::now()),
             },
-            changed = self.wanted.changed() => {
+            changed = self.target.changed() => {
                 drop(changed);
-                let revision = *self.wanted.borrow_and_update();
-                self.health.want(Instant::now(), revision);
+                let revision = *self.target.borrow_and_update();
+                self.health.raise_target(Instant::now(), revision);
             }
             () = sleep_until(until) => {}
             () = self.out.closed() => return Err(Error::stopped()),
@@ -214,21 +214,21 @@ impl Follower {
         let (now, cursor) = (Instant::now(), self.link.assembler.cursor());
         self.health.on_answer(now, cursor);
         self.newest = self.newest.max(newest);
-        self.change_over(now);
+        self.switch_watch(now);
         self.ahead.consider(now, &self.reader, &self.link, newest);
         Ok(update)
     }
 
     /// Switches to a watch that has read ahead, if the stream has reached the start of that watch.
-    fn change_over(&mut self, now: Instant) {
-        if let Some(link) = self.ahead.turn(now, self.link.assembler.cursor()) {
+    fn switch_watch(&mut self, now: Instant) {
+        if let Some(link) = self.ahead.take_next_watch(now, self.link.assembler.cursor()) {
             self.link = *link;
         }
     }
 
     /// Counts the leases that were not read again in time, and reports the number.
     fn count(&mut self, now: Instant) {
-        self.counted = now + COUNT_EVERY;
+        self.next_count = now + COUNT_EVERY;
         let overdue = self.refresh.due.overdue(now);
         self.shared.overdue(overdue);
         gauge!(names::LEASES_OVERDUE, "stream" => self.reader.cluster.options().stream.clone()).set(overdue as f64);
@@ -258,17 +258,17 @@ impl Follower {
     /// Requests a progress notification from the watch. Also asks the cluster for its newest revision, unless the watch
     /// is known to be behind.
     async fn ask(&mut self, now: Instant) {
-        // If the watch has ended, this fails, and its next answer says so.
+        // This fails only if the watch has ended. The next read of the watch reports that.
         drop(self.link.requests.request_progress().await);
         self.health.asked(now);
-        if !self.health.is_behind() && self.looking.is_none() {
+        if !self.health.is_behind() && self.newest_request.is_none() {
             let reader = self.reader.clone();
-            self.looking = Some(Box::pin(async move { reader.newest().await }));
+            self.newest_request = Some(Box::pin(async move { reader.newest().await }));
         }
     }
 
     /// Makes all leases due after an election, because a new leader restarts every lease.
-    fn look_at_term(&mut self, now: Instant) {
+    fn check_term(&mut self, now: Instant) {
         let term = self.reader.leases.term();
         if term > self.term {
             if self.term > 0 {
@@ -290,19 +290,19 @@ impl Follower {
     async fn reconnect(&mut self, why: &Error) -> Result<()> {
         telemetry::watch_lost(&self.reader.cluster.options().stream, why);
         self.send_batch().await?;
-        self.ahead = Ahead::new(Instant::now());
+        self.ahead = ReadAhead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
         let (begun, cursor) = (Instant::now(), self.link.assembler.cursor());
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
         loop {
             match Box::pin(reopen(&self.reader, self.cluster, cursor)).await {
                 Ok(link) => {
-                    // This machine may have slept, and its clock with it, so all leases are read again.
+                    // This machine may have been suspended, which stops its monotonic clock. So read all leases again.
                     self.refresh.due.all(Instant::now());
-                    self.shared.complain(link.complaint.clone());
+                    self.shared.set_watch_warning(link.watch_warning.clone());
                     let now = Instant::now();
                     self.health = Health::new(now, cursor, link.answering, link.reaching);
-                    self.health.want(now, *self.wanted.borrow());
+                    self.health.raise_target(now, *self.target.borrow());
                     self.link = link;
                     return Ok(());
                 }
@@ -330,7 +330,7 @@ impl Follower {
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);
         }
-        let newest = self.newest.max(*self.wanted.borrow());
+        let newest = self.newest.max(*self.target.borrow());
         let mut unreadable = 0;
         let mut events = events.into_iter().peekable();
         while let Some(event) = events.next() {
@@ -339,7 +339,7 @@ impl Follower {
             if self.reader.keys.key(&kv.key).is_some() {
                 // The lease has ended, so etcd has deleted the key, and the stream will deliver that later. So deliver
                 // a delete instead of this put. If a new leader has restarted the lease, the task reads the key again.
-                let ended = revision < newest && ends.get(&kv.lease) == Some(&Ends::Gone);
+                let ended = revision < newest && ends.get(&kv.lease) == Some(&LeaseEnd::Gone);
                 unreadable += self.event(if ended { DELETE } else { event.r#type }, kv, &ends, at).await?;
             }
             let whole = events.peek().and_then(|next| next.kv.as_ref()).is_none_or(|next| next.mod_revision > revision);
@@ -350,21 +350,22 @@ impl Follower {
                 self.send_batch().await?;
             }
         }
-        self.reader.left_out(unreadable);
+        self.reader.report_unreadable(unreadable);
         Ok(())
     }
 
-    /// Adds the change of one event. If a put has an unreadable value, adds a delete instead and returns 1.
-    async fn event(&mut self, kind: i32, kv: &PbKeyValue, ends: &HashMap<i64, Ends>, at: Micros) -> Result<u64> {
+    /// Adds one event to the batch as a change. A put with an unreadable value becomes a delete. Returns the number of
+    /// unreadable values: 0 or 1.
+    async fn event(&mut self, kind: i32, kv: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, at: Micros) -> Result<u64> {
         self.refresh.touch(&kv.key, kv.mod_revision);
         let mut body = Vec::new();
         let readable = match kind {
             PUT => self.reader.body(kv, ends, &mut body)?,
             DELETE => false,
-            _ => return Err(Error::corrupt("follow an etcd cluster: an event is neither a put nor a delete")),
+            _ => return Err(Error::corrupt(format!("cannot {ATTEMPT}: an event is neither a put nor a delete"))),
         };
-        let (keys, table) = (Arc::clone(&self.reader.keys), Arc::clone(&self.table));
-        let Some(key) = keys.key(&kv.key) else { return Ok(0) };
+        let Some(key) = self.reader.keys.key(&kv.key) else { return Ok(0) };
+        let table = Arc::clone(&self.table);
         let batch = self.current_batch().await;
         let table = batch.table(&table);
         match readable {
@@ -383,8 +384,8 @@ impl Follower {
             if !self.reader.body(row, &found.ends, &mut body)? {
                 continue;
             }
-            let (keys, table) = (Arc::clone(&self.reader.keys), Arc::clone(&self.table));
-            let Some(key) = keys.key(&row.key) else { continue };
+            let Some(key) = self.reader.keys.key(&row.key) else { continue };
+            let table = Arc::clone(&self.table);
             self.stamp = at.max(self.stamp + 1);
             let upto = position::between(revision, self.stamp);
             let batch = self.current_batch().await;
@@ -423,7 +424,7 @@ impl Follower {
             Some(last) => batch.position(last),
             None => batch.upto().clone(),
         };
-        self.shared.give(batch.upto());
+        self.shared.set_delivered(batch.upto());
         let out = self.out.clone();
         self.wait_for_consumer(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
     }
@@ -440,7 +441,7 @@ impl Follower {
             let now = Instant::now();
             self.count(now);
             if self.refresh.miss(now) {
-                self.shared.unsettle(self.tail);
+                self.shared.set_pending(self.tail, true);
             }
         };
         if since.elapsed() > Duration::from_millis(100) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 const QUIET: Duration = Duration::from_secs(3);
 /// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.
 const POLL_BEHIND: Duration = Duration::from_millis(100);
-/// LIMIT: how long a watch may leave a request unanswered, or be behind without advancing. An election takes seconds.
+/// LIMIT: after this time without an answer or without progress, a watch counts as dead. An election takes seconds.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the task must do next with its watch.
@@ -31,21 +31,22 @@ pub enum Action {
 pub struct Health {
     /// Whether this server answers progress requests on an idle watch.
     answers: bool,
-    /// Whether the watch reaches every revision of the cluster, by an event or by a progress notification.
+    /// Whether the watch learns of every revision of the cluster, through an event or a progress notification. If not,
+    /// it advances only when a watched key changes.
     reaches: bool,
     last_answer: Instant,
     asked: Option<Instant>,
     /// When the oldest unanswered progress request was sent.
     unanswered_since: Option<Instant>,
     cursor: i64,
-    wanted: i64,
+    target: i64,
     /// When the watch fell behind, or last advanced while it was behind.
     behind: Option<Instant>,
 }
 
 impl Health {
-    /// Creates the state of a watch that was just opened after the revision `cursor`. For `answers` and `reaches`, see
-    /// the fields of the same names.
+    /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
+    /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
     pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool) -> Self {
         Self {
             answers,
@@ -54,7 +55,7 @@ impl Health {
             asked: None,
             unanswered_since: None,
             cursor,
-            wanted: cursor,
+            target: cursor,
             behind: None,
         }
     }
@@ -64,14 +65,14 @@ impl Health {
         (self.last_answer, self.unanswered_since) = (now, None);
         if cursor > self.cursor {
             self.cursor = cursor;
-            self.behind = (self.wanted > cursor).then_some(now);
+            self.behind = (self.target > cursor).then_some(now);
         }
     }
 
     /// Notes that the cluster has reached `revision`, so the watch must reach it, too.
-    pub fn want(&mut self, now: Instant, revision: i64) {
-        self.wanted = self.wanted.max(revision);
-        if self.wanted > self.cursor && self.behind.is_none() {
+    pub fn raise_target(&mut self, now: Instant, revision: i64) {
+        self.target = self.target.max(revision);
+        if self.target > self.cursor && self.behind.is_none() {
             self.behind = Some(now);
         }
     }
@@ -95,9 +96,7 @@ impl Health {
 
     /// Returns what the task must do next.
     pub fn next_action(&self, now: Instant) -> Action {
-        if self.answers
-            && self.unanswered_since.is_some_and(|unanswered_since| now >= unanswered_since + PROGRESS_TIMEOUT)
-        {
+        if self.answers && self.unanswered_since.is_some_and(|since| now >= since + PROGRESS_TIMEOUT) {
             return Action::GiveUp("the watch no longer answers");
         }
         if self.reaches && self.behind.is_some_and(|since| now >= since + PROGRESS_TIMEOUT) {
@@ -160,9 +159,9 @@ mod tests {
     fn watch_that_stops_before_an_expected_revision_is_given_up() {
         let begin = Instant::now();
         let mut health = Health::new(begin, 5, false, true);
-        health.want(begin, 5);
+        health.raise_target(begin, 5);
         assert!(!health.is_behind());
-        health.want(begin, 9);
+        health.raise_target(begin, 9);
         assert_eq!(health.next_action(begin), Action::Ask, "the server must be asked at once");
         health.asked(begin);
         assert_eq!(health.next_action(begin), Action::Wait(begin + POLL_BEHIND));
@@ -173,7 +172,7 @@ mod tests {
         health.on_answer(after(begin, 10_000), 9);
         assert!(!health.is_behind());
         // An answer alone does not excuse a watch that stays behind.
-        health.want(after(begin, 10_000), 10);
+        health.raise_target(after(begin, 10_000), 10);
         health.on_answer(after(begin, 19_000), 9);
         assert!(matches!(health.next_action(after(begin, 20_000)), Action::GiveUp(_)));
     }
@@ -182,7 +181,7 @@ mod tests {
     fn watch_is_kept_if_it_need_not_reach_the_revision() {
         let begin = Instant::now();
         let mut health = Health::new(begin, 5, true, false);
-        health.want(begin, 9);
+        health.raise_target(begin, 9);
         health.on_answer(after(begin, 9_000), 5);
         assert!(matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::Wait(_)));
     }
@@ -191,7 +190,7 @@ mod tests {
     fn silence_during_a_pause_does_not_count() {
         let begin = Instant::now();
         let mut health = Health::new(begin, 5, true, true);
-        health.want(begin, 9);
+        health.raise_target(begin, 9);
         health.asked(begin);
         let late = begin + 3 * PROGRESS_TIMEOUT;
         health.resume(late);

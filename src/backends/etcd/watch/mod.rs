@@ -1,4 +1,4 @@
-//! Follows a cluster: reads its watch (etcd's stream of changes), and asks for the leases, which no watch reports.
+//! Follows a cluster: reads its watch (etcd's stream of changes), and polls leases, whose renewals no watch reports.
 //!
 //! | file | what |
 //! |---|---|
@@ -27,6 +27,8 @@ use crate::source::Fut;
 
 pub(super) use ahead::WATCHES;
 pub(super) use shared::Shared;
+
+const ATTEMPT: &str = "follow an etcd cluster";
 
 /// Waits for a future, or forever if there is none. Cancel-safe.
 async fn poll<T>(future: &mut Option<Fut<'static, T>>) -> Result<T> {

@@ -1,9 +1,11 @@
 //! Polls leases for renewals while the watch runs, and reads the rows of renewed leases again.
 //!
-//! One read runs at a time, concurrently with the watch. Each row carries the revision that wrote it. If the stream has
-//! passed that revision and has not delivered a newer row of the key, the row enters the stream. If the stream has not
-//! reached that revision yet, the row is dropped, because the stream will deliver it. So no key goes back to an older
-//! row (decision 0015).
+//! One read runs at a time, concurrently with the watch. Each row that it returns carries the revision that wrote it.
+//! The row enters the stream, except in two cases:
+//! - The stream has not reached that revision yet. The watch will deliver the row later.
+//! - The stream has already delivered a newer row of the key.
+//!
+//! So no key goes back to an older row (decision 0015).
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -12,42 +14,44 @@ use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::due::Due;
+use super::due::LeaseSchedule;
 use super::poll;
-use crate::backends::etcd::lease::{self, Ends, LeaseInfo};
+use crate::backends::etcd::lease::{self, LeaseEnd, LeaseInfo};
 use crate::backends::etcd::read::Reader;
 use crate::error::{Fault, Result};
 use crate::source::Fut;
 
 /// LIMIT: leases that one read asks for. `lease_budget` spreads these requests over time.
 const AT_ONCE: usize = 16;
-/// LIMIT: a [`Job`] takes the keys of further renewed leases until it has this many. That saves round trips.
+/// LIMIT: keys per [`Job`]. Up to this number, the keys of several renewed leases share a job, to save round trips.
 const KEYS_PER_JOB: usize = 1_000;
 /// LIMIT: bytes of rows that are read at once.
 const PAGE_BYTES: usize = 1 << 20;
 /// Pause before the next read if the cluster did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// LIMIT: how many keys the stream may deliver during one read. If there are more, the read is repeated.
+/// LIMIT: how many keys driftless remembers of those that the stream delivers during one read. It needs them to drop
+/// outdated rows from the result. If the stream delivers more keys, driftless repeats the read.
 const TOUCHED_MAX: usize = 100_000;
 
 /// A queued read: the keys whose rows are still to be read.
 enum Job {
-    /// Scan from this stored key for keys with one of these leases. `None` matches any lease.
+    /// Scan all keys, starting at this stored key, and keep those that have one of these leases. `None`: keep every key
+    /// that has a lease.
     Walk(Vec<u8>, Option<BTreeSet<i64>>),
     /// Read these stored keys. The map holds the end of each of their leases.
-    Keys(HashMap<i64, Ends>, Vec<Vec<u8>>),
+    Keys(HashMap<i64, LeaseEnd>, Vec<Vec<u8>>),
 }
 
 /// The result of a read.
-pub(super) enum Found {
-    /// The answers about leases. The flag says whether the request also asked for the lease's keys.
+pub(super) enum ReadResult {
+    /// For each polled lease: its id, whether the request also asked for its keys, and etcd's answer.
     Asked(Vec<(i64, bool, Result<LeaseInfo>)>),
     /// Rows with the ends of their leases, and what is left of the job.
-    Rows(Rows, Left),
+    Rows(Rows, Remainder),
 }
 
-/// What is left to read of an job.
-pub(super) enum Left {
+/// What is left to read of a job.
+pub(super) enum Remainder {
     Nothing,
     /// The walk continues at this stored key.
     From(Vec<u8>),
@@ -58,23 +62,24 @@ pub(super) enum Left {
 /// Rows, and the ends of their leases.
 pub(super) struct Rows {
     pub(super) rows: Vec<PbKeyValue>,
-    pub(super) ends: HashMap<i64, Ends>,
+    pub(super) ends: HashMap<i64, LeaseEnd>,
 }
 
 /// What is left to read after a long pause of the consumer, during which leases became overdue.
 enum Missed {
-    /// The leases that were overdue at this time.
+    /// First step: poll the leases that were overdue at this time.
     Leases(Instant),
-    /// The rows of renewed leases. All are read when `done` reaches this number.
+    /// Second step: read the rows of the leases that were renewed. The step ends when `Refresh::done`, the count of
+    /// finished jobs, reaches this number.
     Rows(u64),
 }
 
 /// Keeps the leases of one stream up to date.
 pub(super) struct Refresh {
     reader: Reader,
-    pub(super) due: Due,
+    pub(super) due: LeaseSchedule,
     jobs: VecDeque<Job>,
-    reading: Option<Fut<'static, Found>>,
+    reading: Option<Fut<'static, ReadResult>>,
     /// No read begins before this time, because the cluster did not answer the last one.
     paused_until: Option<Instant>,
     /// The keys that the stream delivered during this read, with their revisions; `None` when they were too many.
@@ -88,19 +93,19 @@ pub(super) struct Refresh {
     unlistable: BTreeSet<i64>,
     /// Whether the next read polls leases. Polls alternate with jobs, so that a long scan does not delay them.
     ask_next: bool,
-    /// The revision before a transaction that the checkpoint includes only in part. No refreshed row is delivered until
-    /// that transaction is complete.
-    half: Option<i64>,
+    /// Set if the checkpoint lies inside a transaction: the revision before that transaction. The stream delivers no
+    /// rows of renewed leases until it has delivered the whole transaction.
+    partial: Option<i64>,
 }
 
 impl Refresh {
-    /// Creates the state for a new stream, which first reads all keys that have a lease. `half`: the position before a
-    /// transaction that the checkpoint includes only in part.
-    pub(super) fn new(reader: &Reader, half: Option<i64>) -> Self {
+    /// Creates the state for a new stream, which first reads all keys that have a lease. If the checkpoint lies inside
+    /// a transaction, `partial` is the revision before that transaction.
+    pub(super) fn new(reader: &Reader, partial: Option<i64>) -> Self {
         let walk = Job::Walk(reader.keys.first(b""), None);
         Self {
             reader: reader.clone(),
-            due: Due::default(),
+            due: LeaseSchedule::default(),
             jobs: VecDeque::from([walk]),
             reading: None,
             paused_until: None,
@@ -110,12 +115,13 @@ impl Refresh {
             missed: None,
             unlistable: BTreeSet::new(),
             ask_next: false,
-            half,
+            partial,
         }
     }
 
-    /// Notes that the consumer has paused. If a lease is overdue now, its keys may have expired in the copy, although
-    /// the source keeps them alive. Returns whether a lease is overdue.
+    /// Returns whether any lease is overdue. If so, [`Refresh::is_settled`] is false until that lease is read again.
+    /// Call it while a slow consumer blocks the task. The keys of an overdue lease may have expired in the copy,
+    /// although the source keeps them alive.
     pub(super) fn miss(&mut self, now: Instant) -> bool {
         let late = self.due.late(now) > 0;
         if late {
@@ -124,7 +130,8 @@ impl Refresh {
         late
     }
 
-    /// Returns whether the first scan of all leases is done, and all leases missed during a consumer's pause were read.
+    /// Returns whether driftless has caught up on leases. For that, the first scan of all leases must be done. Also,
+    /// every lease that became overdue while the consumer paused must have been read again.
     pub(super) fn is_settled(&mut self) -> bool {
         if let Some(Missed::Leases(at)) = self.missed
             && self.due.late(at) == 0
@@ -187,40 +194,40 @@ impl Refresh {
                     let mut rows = reader.rows(&now).await?;
                     // Leave out a key that has another lease by now: the stream delivers that change.
                     rows.retain(|row| ends.contains_key(&row.lease));
-                    Ok(Found::Rows(Rows { rows, ends }, Left::AfterKeys(count)))
+                    Ok(ReadResult::Rows(Rows { rows, ends }, Remainder::AfterKeys(count)))
                 }))
             }
         };
     }
 
     /// Waits for the read under way. Cancel-safe.
-    pub(super) async fn found(&mut self) -> Result<Found> {
+    pub(super) async fn found(&mut self) -> Result<ReadResult> {
         let found = poll(&mut self.reading).await;
         self.reading = None;
         found
     }
 
     /// Handles the result of a read. Returns the rows that the stream may deliver at its current revision, `cursor`.
-    pub(super) fn take(&mut self, found: Result<Found>, cursor: i64) -> Result<Option<Rows>> {
+    pub(super) fn take(&mut self, found: Result<ReadResult>, cursor: i64) -> Result<Option<Rows>> {
         let (now, wall) = (Instant::now(), lease::wall()?);
         match found {
-            Ok(Found::Asked(answers)) => {
-                for (lease, named, told) in answers {
-                    self.answered(lease, told, named, now, wall)?;
+            Ok(ReadResult::Asked(answers)) => {
+                for (lease, listed, info) in answers {
+                    self.answered(lease, info, listed, now, wall)?;
                 }
                 Ok(None)
             }
-            Ok(Found::Rows(Rows { rows, ends }, left)) => {
-                // Repeat the read if the stream delivered too many keys to remember, or is within a transaction, where
-                // no row may enter.
-                let touched = self.touched.take().filter(|_| self.half != Some(cursor));
+            Ok(ReadResult::Rows(Rows { rows, ends }, left)) => {
+                // Repeat the read if the stream delivered too many keys to remember. Also repeat it while the stream is
+                // inside a transaction, because no other row may be delivered there.
+                let touched = self.touched.take().filter(|_| self.partial != Some(cursor));
                 let Some(touched) = touched else { return Ok(None) };
                 self.advance(left);
                 for (lease, ends) in &ends {
                     self.due.delivered(*lease, *ends, now, wall);
                 }
-                let told = |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(Ends::At(..)));
-                let rows = rows.into_iter().filter(|row| is_newest(row, cursor, &touched) && told(row)).collect();
+                let is_alive = |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(LeaseEnd::At(..)));
+                let rows = rows.into_iter().filter(|row| is_newest(row, cursor, &touched) && is_alive(row)).collect();
                 Ok(Some(Rows { rows, ends }))
             }
             // The job stays in the queue, and is tried again after a pause.
@@ -232,13 +239,13 @@ impl Refresh {
         }
     }
 
-    /// Notes the answer about a lease. If the lease was renewed, plans to read its keys. `named`: whether the request
+    /// Notes the answer about a lease. If the lease was renewed, plans to read its keys. `listed`: whether the request
     /// also asked for the names of these keys.
-    fn answered(&mut self, lease: i64, told: Result<LeaseInfo>, named: bool, now: Instant, wall: i64) -> Result<()> {
-        let told = match told {
-            Ok(told) => told,
+    fn answered(&mut self, lease: i64, info: Result<LeaseInfo>, listed: bool, now: Instant, wall: i64) -> Result<()> {
+        let info = match info {
+            Ok(info) => info,
             // The user may not read some of the lease's keys, or there are too many for one answer.
-            Err(error) if matches!(error.fault(), Fault::Refused | Fault::Rejected) && named => {
+            Err(error) if matches!(error.fault(), Fault::Refused | Fault::Rejected) && listed => {
                 self.unlistable.insert(lease);
                 self.due.failed(lease, now);
                 return Ok(());
@@ -249,22 +256,22 @@ impl Refresh {
             }
             Err(error) => return Err(error),
         };
-        if told.ends == Ends::Gone {
+        if info.ends == LeaseEnd::Gone {
             self.unlistable.remove(&lease);
         }
-        if !self.due.answered(lease, told.ends, now, wall) {
+        if !self.due.answered(lease, info.ends, now, wall) {
             return Ok(());
         }
-        if named {
-            let keys: Vec<Vec<u8>> = told.keys.into_iter().filter(|key| self.reader.keys.key(key).is_some()).collect();
+        if listed {
+            let keys: Vec<Vec<u8>> = info.keys.into_iter().filter(|key| self.reader.keys.key(key).is_some()).collect();
             match self.jobs.back_mut() {
                 _ if keys.is_empty() => {}
                 // Add the keys even while a read of this job is under way: it covers only the job's first keys.
                 Some(Job::Keys(ends, others)) if others.len() < KEYS_PER_JOB => {
-                    ends.insert(lease, told.ends);
+                    ends.insert(lease, info.ends);
                     others.extend(keys);
                 }
-                _ => self.jobs.push_back(Job::Keys(HashMap::from([(lease, told.ends)]), keys)),
+                _ => self.jobs.push_back(Job::Keys(HashMap::from([(lease, info.ends)]), keys)),
             }
             return Ok(());
         }
@@ -278,14 +285,14 @@ impl Refresh {
         Ok(())
     }
 
-    /// Notes that part of the first job is done.
-    fn advance(&mut self, left: Left) {
+    /// Removes the keys that were read from the oldest job, and drops the job if it is finished.
+    fn advance(&mut self, left: Remainder) {
         let ended = match (self.jobs.front_mut(), left) {
-            (Some(Job::Walk(from, _)), Left::From(next)) => {
+            (Some(Job::Walk(from, _)), Remainder::From(next)) => {
                 *from = next;
                 false
             }
-            (Some(Job::Keys(_, keys)), Left::AfterKeys(count)) => {
+            (Some(Job::Keys(_, keys)), Remainder::AfterKeys(count)) => {
                 keys.drain(..count.min(keys.len()));
                 keys.is_empty()
             }
@@ -304,23 +311,24 @@ fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> 
     row.mod_revision <= cursor && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
 }
 
-async fn ask(reader: &Reader, leases: Vec<(i64, bool)>) -> Found {
+async fn ask(reader: &Reader, leases: Vec<(i64, bool)>) -> ReadResult {
     let asked = leases.into_iter().map(|(lease, keys)| async move {
-        let told = reader.leases.ask(lease, keys).await.map(|(_, told)| told);
-        (lease, keys, told)
+        let info = reader.leases.ask(lease, keys).await.map(|(_, info)| info);
+        (lease, keys, info)
     });
-    Found::Asked(join_all(asked).await)
+    ReadResult::Asked(join_all(asked).await)
 }
 
-/// Reads one page of a walk over all keys. Returns the rows that have a lease. `only`: ignores all other leases.
-async fn walk(reader: &Reader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<Found> {
+/// Reads one page of a scan of all keys, and returns the rows that have a lease. If `only` is set, returns only the
+/// rows of those leases.
+async fn walk(reader: &Reader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<ReadResult> {
     let (mut rows, next) = reader.page(from, &reader.keys.end(b""), PAGE_BYTES).await?;
-    let left = next.map_or(Left::Nothing, Left::From);
+    let left = next.map_or(Remainder::Nothing, Remainder::From);
     rows.retain(|row| {
         row.lease != 0 && reader.keys.key(&row.key).is_some() && only.is_none_or(|only| only.contains(&row.lease))
     });
     let ends = reader.leases.ends(&rows.iter().map(|row| row.lease).collect()).await?;
-    Ok(Found::Rows(Rows { rows, ends }, left))
+    Ok(ReadResult::Rows(Rows { rows, ends }, left))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! The state that a source and its running tail share: the revision that the watch must reach, whether the leases were
 //! read since the start, and warnings for the operator.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::watch;
 
+use crate::backends::etcd::lock;
 use crate::model::Position;
 
 /// What a source and its running tail share. There is one for each source.
@@ -13,23 +14,25 @@ use crate::model::Position;
 pub(crate) struct Shared {
     /// Counts tails, so that an old tail does not change the state of a newer one.
     tails: AtomicU64,
-    wanted: watch::Sender<i64>,
-    /// Whether the tail still has leases to read. It reads all leases at its start, and the overdue ones after a pause.
+    /// The revision that the watch must reach.
+    target: watch::Sender<i64>,
+    /// Whether the tail still has leases to read. It reads all leases when it starts. After a slow consumer has blocked
+    /// it, it reads the leases that became overdue.
     reading: watch::Sender<bool>,
     /// The last position that the tail delivered.
-    given: Mutex<Option<Position>>,
+    delivered: Mutex<Option<Position>>,
     /// How many leases were not read again in time.
     overdue: AtomicUsize,
-    /// What is wrong with the present watch.
-    complaint: Mutex<Option<String>>,
+    /// A warning for the operator about the open watch.
+    watch_warning: Mutex<Option<String>>,
 }
 
 impl Shared {
     /// Registers a new tail, and returns its number. `newest`: the cluster's newest revision.
     pub(super) fn begin(&self, newest: i64) -> u64 {
-        // After a restore from a backup, the cluster may never reach the old `wanted` revision. So lower it.
-        self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, newest.min(*wanted)) > newest);
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        // After a restore from a backup, the cluster may never reach the old `target` revision. So lower it.
+        self.target.send_if_modified(|target| std::mem::replace(target, newest.min(*target)) > newest);
+        *lock(&self.delivered) = None;
         self.reading.send_replace(true);
         // ORDERING: Relaxed: other threads get the tail's number from the caller, not from this counter.
         self.tails.fetch_add(1, Ordering::Relaxed) + 1
@@ -41,17 +44,10 @@ impl Shared {
         self.tails.load(Ordering::Relaxed) == tail
     }
 
-    /// Notes that the consumer of this tail paused, so that leases were not read in time.
-    pub(super) fn unsettle(&self, tail: u64) {
+    /// Records whether this tail still has leases to read. Does nothing if a newer tail has started.
+    pub(super) fn set_pending(&self, tail: u64, pending: bool) {
         if self.is_last(tail) {
-            self.reading.send_replace(true);
-        }
-    }
-
-    /// Notes that all leases were read, or that this tail has ended.
-    pub(super) fn settle(&self, tail: u64) {
-        if self.is_last(tail) {
-            self.reading.send_replace(false);
+            self.reading.send_replace(pending);
         }
     }
 
@@ -59,40 +55,36 @@ impl Shared {
     pub(super) fn end(&self, tail: u64) {
         if self.is_last(tail) {
             self.overdue(0);
-            self.complain(None);
-            *self.given.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            self.set_watch_warning(None);
+            *lock(&self.delivered) = None;
         }
-        self.settle(tail);
+        self.set_pending(tail, false);
     }
 
     /// Notes that the cluster has reached `revision`. The tail checks that its watch reaches that revision, too.
-    pub(crate) fn want(&self, revision: i64) {
-        self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, revision.max(*wanted)) < revision);
+    pub(crate) fn raise_target(&self, revision: i64) {
+        self.target.send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
     }
 
-    pub(super) fn wanted(&self) -> watch::Receiver<i64> {
-        self.wanted.subscribe()
+    pub(super) fn target(&self) -> watch::Receiver<i64> {
+        self.target.subscribe()
     }
 
-    /// Waits until the running tail has no pending leases to read, from its start or from a pause of its consumer.
-    /// Returns at once if there is no tail.
+    /// Waits until the running tail has read all pending leases. Leases are pending when the tail starts, and when they
+    /// became overdue while a slow consumer blocked it. Returns at once if there is no tail.
     pub(crate) async fn settled(&self) {
         let mut reading = self.reading.subscribe();
-        // `self` holds the sender, so `changed` does not fail.
-        while *reading.borrow_and_update() {
-            if reading.changed().await.is_err() {
-                return;
-            }
-        }
+        // `self` holds the sender, so this does not fail.
+        drop(reading.wait_for(|pending| !pending).await);
     }
 
-    pub(super) fn give(&self, position: &Position) {
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = Some(position.clone());
+    pub(super) fn set_delivered(&self, position: &Position) {
+        *lock(&self.delivered) = Some(position.clone());
     }
 
     /// Returns the last position that the running tail delivered.
-    pub(crate) fn given(&self) -> Option<Position> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn delivered(&self) -> Option<Position> {
+        lock(&self.delivered).clone()
     }
 
     pub(super) fn overdue(&self, leases: usize) {
@@ -100,22 +92,22 @@ impl Shared {
         self.overdue.store(leases, Ordering::Relaxed);
     }
 
-    pub(super) fn complain(&self, about: Option<String>) {
-        *self.complaint.lock().unwrap_or_else(PoisonError::into_inner) = about;
+    pub(super) fn set_watch_warning(&self, warning: Option<String>) {
+        *lock(&self.watch_warning) = warning;
     }
 
     /// Returns a warning for the operator, if there is a problem. `budget`: how many requests about leases are allowed
     /// per second.
-    pub(crate) fn concern(&self, budget: u32) -> Option<String> {
+    pub(crate) fn warning(&self, budget: u32) -> Option<String> {
         // ORDERING: Relaxed, as above.
         let overdue = self.overdue.load(Ordering::Relaxed);
         if overdue > 0 {
             return Some(format!(
-                "driftless could not read {overdue} leases of the source again in time ({budget} requests a second), \
-                 so keys that the source keeps alive may expire in the copy; raise `lease_budget`, or find out why the \
-                 destination is slow"
+                "driftless is late in checking {overdue} leases of the source for renewals, so keys that the source \
+                 keeps alive may expire in the copy; raise `lease_budget` (now {budget} requests a second), or find \
+                 out why the destination is slow"
             ));
         }
-        self.complaint.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.watch_warning).clone()
     }
 }

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::follow::{Begin, Follower};
+use super::ATTEMPT;
+use super::follow::Follower;
 use super::link::Link;
 use super::shared::Shared;
 use crate::backends::etcd::position;
@@ -12,38 +13,38 @@ use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId, Position};
 use crate::pool::Pool;
 
-/// LIMIT: how many revisions a stream may be behind when it opens. For each thousand revisions that an etcd member
-/// sends, it reads all missing ones again, and accepts no writes meanwhile. At this limit, these pauses add up to a few
-/// seconds; at ten times the limit, to minutes. Beyond the limit, driftless compares both sides instead.
+/// LIMIT: how many revisions a stream may be behind when it opens. If it is further behind, driftless compares source
+/// and destination instead.
+///
+/// An etcd member sends a backlog in batches of a thousand revisions. For each batch it reads the whole remaining
+/// backlog again, and accepts no writes meanwhile. At this limit, these pauses add up to a few seconds. At ten times
+/// the limit, they add up to minutes.
 const MAX_LAG: i64 = 100_000;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
     let (cluster, newest) = reader.newest().await?;
     let partition = position::partition(cluster);
-    let half = from.names(&partition) && from.get(&partition).ordinal() > 0;
+    let partial = from.names(&partition) && from.get(&partition).ordinal() > 0;
     let from = resume_position(from, &partition)?;
     let revision = position::revision(&from)?;
     check_lag(revision, newest)?;
     let link = Box::pin(Link::open(reader, cluster, revision)).await?;
-    let (tail, reader, pool) = (shared.begin(newest), reader.clone(), pool.clone());
-    let begin = Begin { reader, shared: Arc::clone(shared), tail, pool, cluster, from, half, link };
-    let shared = Arc::clone(shared);
-    Ok(TaskTail::start(|out| Follower::new(begin, out).run(), move || shared.end(tail)))
+    Ok(Follower::start(reader, shared, pool, link, from, newest, partial))
 }
 
 /// Fails if `revision` is ahead of the cluster's `newest` revision, or more than [`MAX_LAG`] revisions behind it.
 fn check_lag(revision: i64, newest: i64) -> Result<()> {
     if revision > newest {
         return Err(Error::position_lost(format!(
-            "follow an etcd cluster: it is at revision {newest}, and the copy is already at {revision}: the cluster \
+            "cannot {ATTEMPT}: it is at revision {newest}, and the copy is already at {revision}: the cluster \
              was restored from a backup"
         )));
     }
     if newest - revision > MAX_LAG {
         return Err(Error::position_lost(format!(
-            "follow an etcd cluster: the copy is {} revisions behind, and the cluster would accept no writes while it \
-             sent them all",
+            "cannot {ATTEMPT}: the copy is {} revisions behind, which is too far: the cluster would accept no writes \
+             while it sent that backlog",
             newest - revision
         )));
     }
@@ -63,11 +64,10 @@ fn resume_position(from: &Checkpoint, partition: &PartitionId) -> Result<Positio
         // The server cannot start within a transaction. It sends the whole transaction again.
         return Ok(from.get(partition).boundary().map_or(Position::End, Position::at));
     }
-    let other = from.iter().find(|(named, _)| !named.is_engine());
-    match other {
+    match from.iter().find(|(named, _)| !named.is_engine()) {
         None => Ok(Position::Start),
         Some((other, _)) => Err(Error::position_lost(format!(
-            "follow an etcd cluster: it is another cluster than before (now {partition}, before {other})"
+            "cannot {ATTEMPT}: it is not the cluster that was copied (now {partition}, before {other})"
         ))),
     }
 }

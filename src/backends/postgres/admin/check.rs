@@ -3,7 +3,7 @@
 //! The result is a list of findings, each with the statement that repairs it, if there is one. Nothing changes at the
 //! server: driftless reads the role's rights from the catalog, or tries them in a transaction that it rolls back.
 
-use crate::backends::postgres::admin::{check_settings, check_sink, check_source, database, quoted};
+use crate::backends::postgres::admin::{check_settings, check_sink, check_source, database, head, quoted};
 use crate::backends::postgres::conn::conninfo::SslMode;
 use crate::backends::postgres::conn::{Endpoint, ReplicationConn, Session};
 use crate::backends::postgres::options::Options;
@@ -24,7 +24,7 @@ fn finish_findings(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Resu
     if let Ok(endpoint) = endpoint {
         let role = quoted(&endpoint.info().user);
         for finding in &mut findings {
-            finding.mend = finding.mend.replace("<role>", &role);
+            finding.advice = finding.advice.replace("<role>", &role);
         }
     }
     findings
@@ -72,7 +72,7 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
     findings.push(check_settings::version(&facts));
     findings.push(check_sink::writable(&client).await?);
     findings.extend(pooler(&endpoint).await);
-    findings.push(check_sink::bookkeeping(&client, &facts).await?);
+    findings.push(check_sink::checkpoint_schema(&client, &facts).await?);
     findings.extend(check_sink::replica_role(&client, &facts).await?);
     findings.push(check_sink::log_settings(&client, &facts).await?);
     findings.push(check_sink::parameters(&client, &facts, options.layout).await?);
@@ -84,27 +84,21 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
 fn transport(endpoint: &Endpoint) -> Option<Finding> {
     let info = endpoint.info();
     let target = info.targets.iter().find(|target| !target.is_local())?;
+    let verify = "in the connection string, set sslmode=verify-full";
+    let with_roots = format!("{verify}, and sslrootcert=<file> or sslrootcert=system");
+    let what = |how: &str| format!("the connection to {target} {how}");
     Some(match info.tls.mode {
-        SslMode::VerifyFull => {
-            Finding::note(format!("the connection to {target} is encrypted, and the server is verified"))
+        SslMode::VerifyFull => Finding::note(what("is encrypted, and the server is verified")),
+        SslMode::VerifyCa => Finding::warning(what("is encrypted, but the server's name is not verified"), verify),
+        SslMode::Require => Finding::warning(what("is encrypted, but the server is not verified"), with_roots),
+        SslMode::Disable | SslMode::Allow | SslMode::Prefer => {
+            Finding::warning(what("may cross the network unencrypted"), with_roots)
         }
-        SslMode::VerifyCa => Finding::warning(
-            format!("the connection to {target} is encrypted, but driftless does not verify the server's name"),
-            "in the connection string, set sslmode=verify-full",
-        ),
-        SslMode::Require => Finding::warning(
-            format!("the connection to {target} is encrypted, but the server is not verified"),
-            "in the connection string, set sslmode=verify-full, and sslrootcert=<file> or sslrootcert=system",
-        ),
-        SslMode::Disable | SslMode::Allow | SslMode::Prefer => Finding::warning(
-            format!("the connection to {target} may cross the network unencrypted"),
-            "in the connection string, set sslmode=verify-full, and sslrootcert=<file> or sslrootcert=system",
-        ),
     })
 }
 
-/// Detects a connection pooler: at login, a pooler reports another process id than `pg_backend_pid()` returns. If two
-/// connections share a server process, or one connection changes its process, the pooler is in transaction mode.
+/// Detects a connection pooler: the process id that a pooler reports at login differs from `pg_backend_pid()`. A pooler
+/// in transaction mode also lets two connections share a server process, or moves a connection to another process.
 async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
     let mut first = endpoint.plain().await.ok()?;
     let used = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;
@@ -127,5 +121,5 @@ async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
 }
 
 async fn query_pid(conn: &mut ReplicationConn, sql: &str) -> Option<i32> {
-    conn.simple_query(sql).await.ok()?.first()?.first()?.as_deref()?.parse().ok()
+    head::column(&conn.simple_query(sql).await.ok()?, 0)?.parse().ok()
 }

@@ -18,7 +18,6 @@ pub struct Facts {
     settings: BTreeMap<String, String>,
     slots: i64,
     senders: i64,
-    /// Whether the server is a standby.
     standby: bool,
     /// The role with which driftless connects.
     pub role: String,
@@ -27,7 +26,7 @@ pub struct Facts {
 /// The hosting provider of a server, detected from provider-specific settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
-    /// Self-hosted, with `alter system`.
+    /// A self-hosted server, whose settings can be changed with `alter system`.
     SelfHosted,
     /// Amazon RDS or Aurora.
     Rds,
@@ -79,8 +78,8 @@ impl Facts {
         }
     }
 
-    /// Returns instructions for changing the setting `name` to `value` at this provider. `restart`: whether the change
-    /// needs a restart.
+    /// Returns instructions for changing the setting `name` to `value` at this provider. Set `restart` if the
+    /// change needs a restart of the server.
     pub fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
         let then = if restart { ", then restart the server" } else { "; select pg_reload_conf()" };
         match self.provider() {
@@ -115,24 +114,21 @@ pub fn version(facts: &Facts) -> Finding {
 pub fn logical(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let level = facts.text("wal_level");
-    findings.push(match (level, facts.provider()) {
-        ("logical", _) => Finding::note("wal_level is logical"),
-        (_, Provider::Rds) => Finding::error(
-            format!("wal_level is {level}: driftless cannot follow changes"),
-            "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance",
-        ),
-        (_, Provider::Google) => Finding::error(
-            format!("wal_level is {level}: driftless cannot follow changes"),
-            "set the database flag cloudsql.logical_decoding = on (AlloyDB: alloydb.logical_decoding), then restart the instance",
-        ),
-        _ => Finding::error(
-            format!("wal_level is {level}: driftless cannot follow changes"),
-            facts.how_to_set("wal_level", "logical", true),
-        ),
+    let fix = match facts.provider() {
+        Provider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance",
+        Provider::Google => {
+            "set the database flag cloudsql.logical_decoding = on (AlloyDB: alloydb.logical_decoding), then restart \
+             the instance"
+        }
+        Provider::SelfHosted | Provider::Azure => &facts.how_to_set("wal_level", "logical", true),
+    };
+    findings.push(match level {
+        "logical" => Finding::note("wal_level is logical"),
+        _ => Finding::error(format!("wal_level is {level}: driftless cannot follow changes"), fix),
     });
     if facts.standby && facts.number("server_version_num") < 160_000 {
         findings.push(Finding::error(
-            "the server is a standby, which driftless cannot follow before PostgreSQL 16: only `clone` works from here",
+            "the server is a standby older than PostgreSQL 16: driftless can `clone` it, but cannot follow its changes",
             "name the primary in `src`, or promote this server",
         ));
     }
@@ -144,8 +140,8 @@ pub fn logical(facts: &Facts) -> Vec<Finding> {
         findings.push(if used < most {
             Finding::note(format!("{name} is {most}, and {used} are in use"))
         } else {
-            let mend = facts.how_to_set(name, &(most + 10).to_string(), true);
-            Finding::new(level, format!("{name} is {most}, and all are in use"), mend)
+            let fix = facts.how_to_set(name, &(most + 10).to_string(), true);
+            Finding::new(level, format!("{name} is {most}, and all are in use"), fix)
         });
     }
     if let Some(plugins) = facts.settings.get("output_plugin_libraries")
@@ -188,7 +184,7 @@ pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
     })
 }
 
-/// Checks whether a stopped stream can fill the source's disk.
+/// Checks the limits for the WAL of a slot. Without a limit, a stopped stream can fill the source's disk.
 pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     // The server's limit, in MB. driftless has a limit too, but only while it runs.
@@ -242,7 +238,7 @@ mod tests {
 
     fn worst(findings: &[Finding]) -> (Level, String) {
         let worst = findings.iter().max_by_key(|finding| finding.level).unwrap();
-        (worst.level, worst.mend.clone())
+        (worst.level, worst.advice.clone())
     }
 
     fn all(facts: &Facts) -> Vec<Finding> {

@@ -6,17 +6,19 @@ use tokio_postgres::Client;
 
 use crate::backends::postgres::admin::check_settings::{Facts, Provider};
 use crate::backends::postgres::admin::{TableName, quoted};
-use crate::backends::postgres::catalog::{Scope, means};
+use crate::backends::postgres::catalog::{Scope, covers};
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::options::Options;
 use crate::backends::postgres::writer::session::guard;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::{Finding, Layout};
 
-const ATTEMPT: &str = "check the privileges at a PostgreSQL destination";
+fn failed(error: tokio_postgres::Error) -> Error {
+    translate(&error, "check the privileges at a PostgreSQL destination")
+}
 
 async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
-    client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, ATTEMPT))
+    client.query_one_scalar(sql, &[]).await.map_err(failed)
 }
 
 /// Checks whether the server accepts writes.
@@ -29,7 +31,7 @@ pub async fn writable(client: &Client) -> Result<Finding> {
 
 /// Checks whether schema `driftless` exists or can be created, and whether the role may use its tables. Another role
 /// may have created them.
-pub async fn bookkeeping(client: &Client, facts: &Facts) -> Result<Finding> {
+pub async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
     let role = quoted(&facts.role);
     let use_it = format!("grant usage, create on schema driftless to {role}");
     if query_bool(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
@@ -63,7 +65,7 @@ pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
     let tried = "begin; set local log_min_messages = fatal; set local log_min_error_statement = panic; \
          set local log_error_verbosity = terse";
     let tried = client.batch_execute(tried).await;
-    client.batch_execute("rollback").await.map_err(|error| translate(&error, ATTEMPT))?;
+    client.batch_execute("rollback").await.map_err(failed)?;
     Ok(match tried {
         Ok(()) => Finding::note("the role may change the log settings: the server's log will show no replicated rows"),
         Err(_) => Finding::warning(
@@ -76,10 +78,10 @@ pub async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
 
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
 pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
-    client.batch_execute("begin").await.map_err(|error| translate(&error, ATTEMPT))?;
+    client.batch_execute("begin").await.map_err(failed)?;
     let logs_parameters = guard(client).await;
-    client.batch_execute("rollback").await.map_err(|error| translate(&error, ATTEMPT))?;
-    if !logs_parameters.map_err(|error| translate(&error, ATTEMPT))? {
+    client.batch_execute("rollback").await.map_err(failed)?;
+    if !logs_parameters.map_err(failed)? {
         return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));
     }
     let fix = match facts.provider() {
@@ -112,7 +114,7 @@ const REPLICA_TRIGGERS: &str = "\
     where r.ev_enabled in ('A', 'R') and c.relkind in ('r', 'p') order by 1";
 
 async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
-    let rows = client.query(REPLICA_TRIGGERS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
+    let rows = client.query(REPLICA_TRIGGERS, &[]).await.map_err(failed)?;
     let finding = |row: &tokio_postgres::Row| {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
         Ok(Finding::warning(
@@ -120,20 +122,18 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
             format!("{fix}; then it acts only on rows that other sessions write"),
         ))
     };
-    rows.iter().map(|row| finding(row).map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))).collect()
+    rows.iter().map(|row| finding(row).map_err(failed)).collect()
 }
 
 /// Checks whether driftless can turn off triggers and foreign keys for the rows that it writes. If not, lists the
 /// tables that have triggers or foreign keys.
 pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
     let tried = client.batch_execute("begin; set local session_replication_role = replica").await;
-    client.batch_execute("rollback").await.map_err(|error| translate(&error, ATTEMPT))?;
+    client.batch_execute("rollback").await.map_err(failed)?;
     if tried.is_ok() {
         let mut findings = replica_triggers(client).await?;
         if findings.is_empty() {
-            findings.push(Finding::note(
-                "session_replication_role keeps triggers and foreign keys from acting on replicated rows",
-            ));
+            findings.push(Finding::note("driftless keeps triggers and foreign keys from acting on replicated rows"));
         }
         return Ok(findings);
     }
@@ -145,31 +145,21 @@ pub async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>
            join pg_catalog.pg_class c on c.oid = t.tgrelid join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
          where t.tgenabled in ('O', 'A') and n.nspname not in ('pg_catalog', 'information_schema', 'driftless') \
          order by 1, 2";
-    let rows = client.query(sql, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
+    let rows = client.query(sql, &[]).await.map_err(failed)?;
     let mut tables: Vec<String> = rows.iter().filter_map(|row| row.try_get(0).ok()).collect();
     tables.dedup();
+    let denied = "the role may not set session_replication_role";
     if tables.is_empty() {
-        return Ok(vec![Finding::note(
-            "the role may not set session_replication_role, but there are no triggers and no foreign keys",
-        )]);
+        return Ok(vec![Finding::note(format!("{denied}, but there are no triggers and no foreign keys"))]);
     }
-    Ok(vec![Finding::warning(
-        format!(
-            "the role may not set session_replication_role, so triggers and foreign keys will act on replicated rows: \
-             {}",
-            tables.join(", ")
-        ),
-        fix,
-    )])
+    let what = format!("{denied}, so triggers and foreign keys will act on replicated rows: {}", tables.join(", "));
+    Ok(vec![Finding::warning(what, fix)])
 }
 
 /// Checks whether the role may write the existing tables and, in the Teleport layout, create a missing `kv`.
 pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result<Vec<Finding>> {
     let role = quoted(&facts.role);
-    let patterns = match Scope::of(options)? {
-        Scope::Teleport => Vec::new(),
-        Scope::Raw(patterns) => patterns,
-    };
+    let scope = Scope::of(options)?;
     // Teleport finds its table through the search path.
     let sql = "select n.nspname::text, c.relname::text, \
            pg_catalog.has_table_privilege(c.oid, 'select') and pg_catalog.has_table_privilege(c.oid, 'insert') \
@@ -181,19 +171,16 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
          where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' \
            and n.nspname not in ('information_schema', 'driftless') order by 1, 2";
     let (mut findings, mut owners) = (Vec::new(), BTreeSet::new());
-    for row in client.query(sql, &[]).await.map_err(|error| translate(&error, ATTEMPT))? {
-        let read = || {
-            let name = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
-            let owner = row.try_get::<_, Option<String>>(5)?;
-            Ok((name, row.try_get::<_, bool>(2)?, row.try_get::<_, bool>(3)?, row.try_get::<_, bool>(4)?, owner))
+    for row in client.query(sql, &[]).await.map_err(failed)? {
+        let get = |column: usize| row.try_get::<_, bool>(column).map_err(failed);
+        let (may, teleport, usage) = (get(2)?, get(3)?, get(4)?);
+        let table = TableName { schema: row.try_get(0).map_err(failed)?, name: row.try_get(1).map_err(failed)? };
+        let owner: Option<String> = row.try_get(5).map_err(failed)?;
+        let is_replicated = match &scope {
+            Scope::Teleport => teleport,
+            Scope::Raw(patterns) => patterns.is_empty() || covers(patterns, &table.schema, &table.name),
         };
-        let (table, may, teleport, usage, owner) =
-            read().map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))?;
-        let meant = match options.layout {
-            Layout::Teleport => teleport,
-            Layout::Raw => patterns.is_empty() || means(&patterns, &table.schema, &table.name),
-        };
-        if meant && !(may && usage) {
+        if is_replicated && !(may && usage) {
             findings.push(Finding::error(
                 format!("table {table}: the role may not write it"),
                 format!(
@@ -202,7 +189,7 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
                 ),
             ));
         }
-        if let Some(owner) = owner.filter(|_| meant && options.layout == Layout::Raw) {
+        if let Some(owner) = owner.filter(|_| is_replicated && options.layout == Layout::Raw) {
             owners.insert(owner);
         }
     }
@@ -219,7 +206,7 @@ pub async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result
     }
     findings.extend(owners.iter().map(|owner| {
         Finding::warning(
-            format!("tables belong to role {owner:?}: driftless cannot add new columns of the source to them"),
+            format!("role {owner:?} owns some tables, so driftless cannot add the source's new columns to them"),
             format!("grant {} to {role}", quoted(owner)),
         )
     }));

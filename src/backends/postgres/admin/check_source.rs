@@ -10,6 +10,7 @@ use crate::backends::postgres::admin::{TableName, pin, publication, quoted};
 use crate::backends::postgres::catalog::{self, Need, Scope};
 use crate::backends::postgres::conn::{Endpoint, translate};
 use crate::backends::postgres::options::Options;
+use crate::backends::postgres::shape::Shape;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout};
 
@@ -27,9 +28,7 @@ pub async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
         Err(error) if error.fault() == Fault::Refused => {
             Finding::error(format!("role {role} cannot open a replication connection: {error}"), fix)
         }
-        Err(error) => {
-            Finding::error(format!("a replication connection cannot be opened: {error}"), "check max_wal_senders")
-        }
+        Err(error) => Finding::error(format!("cannot connect in replication mode: {error}"), "check max_wal_senders"),
     }
 }
 
@@ -45,24 +44,20 @@ pub async fn slot(client: &Client, options: &Options, endpoint: &Endpoint, facts
             ),
         }]);
     };
-    let mut findings = Vec::new();
     let drop = format!("select pg_drop_replication_slot('{name}')");
-    match (pin::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint), state.dead()) {
+    let refusal = pin::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
+    let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
-        (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-            findings.push(Finding::of_error(&error))
-        }
-        (_, Some(why)) => {
-            findings.push(Finding::warning(format!("replication slot {name}: {why}, which causes a gap"), drop))
-        }
-        _ => findings.push(Finding::note(format!("replication slot {name} is usable"))),
-    }
+        (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => Finding::of_error(&error),
+        (_, Some(why)) => Finding::warning(format!("replication slot {name}: {why}, which causes a gap"), drop),
+        _ => Finding::note(format!("replication slot {name} is usable")),
+    }];
     if let Some(retained) = state.retained {
         let size = format!("the server keeps {} MiB of WAL for slot {name}", retained >> 20);
         findings.push(match Retention::of(retained, options.max_retained) {
             Retention::Fine => Finding::note(size),
             Retention::Alarm | Retention::Full => Finding::warning(
-                format!("{size}, half of max_retained or more"),
+                format!("{size}, which is at least half of max_retained"),
                 "run driftless to catch up, or drop the slot",
             ),
         });
@@ -85,13 +80,13 @@ async fn has_standbys(client: &Client) -> Result<bool> {
 /// Checks the replicated tables: keys, replica identities, the right to read, and the publication.
 pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
     let scope = Scope::of(options)?;
-    let mut findings = broken(client, options).await?;
+    let mut findings = keyless_tables(client, options).await?;
     let found = catalog::find(client, &scope, Need::Tail).await?;
     findings.extend(found.refused.iter().map(|refusal| {
         let leave_out = format!("change the table, or leave it out: add \"!{}\" to `tables`", refusal.table);
         Finding::error(format!("table {}: {}", refusal.table, refusal.why), leave_out)
     }));
-    let wanted: BTreeSet<_> = found.tables.iter().map(|shape| TableName::new(&*shape.schema, &*shape.name)).collect();
+    let wanted: BTreeSet<_> = found.tables.iter().map(Shape::table_name).collect();
     if wanted.is_empty() {
         return Ok(findings);
     }
@@ -103,15 +98,10 @@ pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> 
         )
     }));
     let rights = rights(client, &wanted).await?;
-    findings.extend(rights.iter().filter(|r| !r.select).map(|r| {
-        Finding::error(
-            format!("table {}: the role may not read it", r.table),
-            format!(
-                "grant usage on schema {} to <role>; grant select on {} to <role>",
-                quoted(&r.table.schema),
-                r.table
-            ),
-        )
+    findings.extend(rights.iter().filter(|r| !r.select).map(|Rights { table, .. }| {
+        let schema = quoted(&table.schema);
+        let fix = format!("grant usage on schema {schema} to <role>; grant select on {table} to <role>");
+        Finding::error(format!("table {table}: the role may not read it"), fix)
     }));
     findings.extend(rights.iter().filter(|r| r.hides_rows).map(|r| {
         Finding::error(
@@ -133,19 +123,14 @@ pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> 
 }
 
 /// Finds published tables whose updates the server refuses, because they have lost their key.
-async fn broken(client: &Client, options: &Options) -> Result<Vec<Finding>> {
+async fn keyless_tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
     let name = options.publication();
-    let broken = publication::broken(client, &name).await?;
-    Ok(broken
-        .into_iter()
-        .map(|table| {
-            let what = format!(
-                "table {}: its updates and deletes fail now, because it has lost its key and is in publication {name}",
-                table.text()
-            );
-            Finding::error(what, publication::without(&name, &[table]))
-        })
-        .collect())
+    let finding = |table: TableName| {
+        let why = format!("its updates and deletes fail now, because it has lost its key and is in publication {name}");
+        let what = format!("table {}: {why}", table.text());
+        Finding::error(what, publication::removal_statement(&name, &[table]))
+    };
+    Ok(publication::keyless_tables(client, &name).await?.into_iter().map(finding).collect())
 }
 
 struct Rights {
@@ -166,7 +151,7 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
         let mut rights = Vec::new();
         for row in client.query(sql, &[&schemas, &names]).await? {
             rights.push(Rights {
-                table: TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?),
+                table: TableName { schema: row.try_get(0)?, name: row.try_get(1)? },
                 select: row.try_get(2)?,
                 hides_rows: row.try_get(3)?,
                 owned: row.try_get(4)?,
@@ -190,11 +175,9 @@ async fn check_publication(
         return Ok(Finding::note(format!("publication {name} publishes exactly the replicated tables")));
     }
     let by_hand = statements.join("; ");
+    let outdated = format!("publication {name} is missing or needs a change");
     if !options.manage_publication {
-        return Ok(Finding::error(
-            format!("publication {name} is missing or needs a change, and manage.publication is off"),
-            by_hand,
-        ));
+        return Ok(Finding::error(format!("{outdated}, and manage.publication is off"), by_hand));
     }
     let sql = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create'), \
          pg_catalog.pg_is_in_recovery()";
@@ -202,14 +185,11 @@ async fn check_publication(
     let row = client.query_one(sql, &[]).await.map_err(failed)?;
     let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     if standby {
-        let what = format!(
-            "publication {name} is missing or needs a change, and this server is a standby: only `clone` works from \
-             here"
-        );
+        let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
         return Ok(Finding::error(what, format!("name the primary in `src`, or run on the primary: {by_hand}")));
     }
     let foreign = rights.iter().find(|r| !r.owned);
-    let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.brings(table));
+    let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.streams_all_changes(table));
     let lacks: Vec<_> = wanted.iter().filter(lacking).map(ToString::to_string).collect();
     // If the slot exists, the stream has begun, and the publication should already have these tables.
     let begun = !lacks.is_empty() && slot::inspect(client, &options.slot()).await?.is_some();

@@ -46,28 +46,25 @@ async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Cl
 pub async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(()) };
     let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
-    let attempt = format!("open database {name:?} at the destination: it does not exist");
+    let missing = format!("cannot open database {name:?} at the destination: it does not exist");
     if layout == Layout::Raw {
-        return Err(Error::config(format!(
-            "{attempt}; create it with the source's encoding and collation: {statement}"
-        )));
+        let advice = "create it with the source's encoding and collation";
+        return Err(Error::config(format!("{missing}; {advice}: {statement}")));
     }
     match client.batch_execute(&statement).await {
         Ok(()) => tracing::info!(database = name, "created the database at the destination"),
         // Another process has just created it.
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_DATABASE) => {}
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-            return Err(Error::config(format!(
-                "{attempt}, and the role may not create it; run as a role that may: {statement} owner {}",
-                quoted(&endpoint.info().user)
-            )));
+            let (owner, why) = (quoted(&endpoint.info().user), format!("{missing}, and the role may not create it"));
+            return Err(Error::config(format!("{why}; run as a role with CREATEDB: {statement} owner {owner}")));
         }
         Err(error) => return Err(translate(&error, format!("create database {name:?} at the destination"))),
     }
     Ok(())
 }
 
-/// Returns the finding of `check` for a database that does not exist; `None` if it exists.
+/// Checks whether the endpoint's database exists. Returns a finding if it is missing, otherwise `None`.
 ///
 /// # Errors
 /// Any connection error, except that the database does not exist.

@@ -46,12 +46,12 @@ order by 1, 2";
 /// Returns how many seconds the server's clock is ahead of the local one, and the database's encoding.
 pub async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
     let failed = |error| translate(&error, "read the clock of a PostgreSQL server");
-    let here = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
-    let before = here();
+    let local_time = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
+    let before = local_time();
     let row = client.query_one(CLOCK_AND_ENCODING, &[]).await.map_err(failed)?;
-    let there: f64 = row.try_get(0).map_err(failed)?;
+    let server_time: f64 = row.try_get(0).map_err(failed)?;
     // The server read its clock between `before` and now. A time in this range counts as no difference.
-    let ahead = there - there.clamp(before, here());
+    let ahead = server_time - server_time.clamp(before, local_time().max(before));
     #[allow(clippy::cast_possible_truncation, reason = "clocks differ by fewer than 2^63 seconds")]
     Ok((ahead as i64, row.try_get(1).map_err(failed)?))
 }
@@ -62,6 +62,5 @@ pub async fn objects(client: &Client, tables: &[TableName]) -> Result<Vec<(Strin
     let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let failed = |error: tokio_postgres::Error| translate(&error, "list the objects that belong to tables");
     let rows = client.query(OBJECTS, &[&schemas, &names]).await.map_err(failed)?;
-    let read = |row: &tokio_postgres::Row| Ok((row.try_get(0)?, row.try_get(1)?));
-    rows.iter().map(|row| read(row).map_err(failed)).collect()
+    rows.iter().map(|row| Ok((row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?))).collect()
 }

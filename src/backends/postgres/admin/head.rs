@@ -12,12 +12,12 @@ use crate::backends::postgres::wire::lsn::Lsn;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId};
 
-/// The identity of a server.
+/// What identifies a server and the connected database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// System identifier. `initdb` creates it, and all standbys share it.
     pub system: String,
-    /// The server's current timeline.
+    /// The server's current timeline. A failover or a restore starts a new one.
     pub timeline: u32,
     /// Name of the connected database.
     pub database: String,
@@ -26,12 +26,12 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the partition id that checkpoints use for `slot` in this database.
+    /// Returns the id under which a checkpoint stores the position of `slot` in this database.
     pub fn partition(&self, slot: &str) -> PartitionId {
         PartitionId::new(format!("pg/{}/{}/{slot}", self.system, self.database_oid))
     }
 
-    /// Returns the position `at` as a checkpoint for the partition of `slot`.
+    /// Returns a checkpoint which says that `slot` is at position `at`.
     pub fn checkpoint(&self, slot: &str, at: Lsn) -> Checkpoint {
         [(self.partition(slot), at.position())].into_iter().collect()
     }
@@ -52,11 +52,12 @@ pub async fn identify(conn: &mut ReplicationConn) -> Result<Identity> {
         (Some(system), Some(timeline), Some(database), Some(database_oid)) => {
             Ok(Identity { system: system.to_owned(), timeline, database: database.to_owned(), database_oid })
         }
-        _ => Err(Error::corrupt(format!("{attempt}: the answer to IDENTIFY_SYSTEM has an unexpected form"))),
+        _ => Err(Error::corrupt(format!("cannot {attempt}: the answer to IDENTIFY_SYSTEM has an unexpected form"))),
     }
 }
 
-fn column(rows: &[TextRow], at: usize) -> Option<&str> {
+/// Returns the column `at` of the first row.
+pub(super) fn column(rows: &[TextRow], at: usize) -> Option<&str> {
     rows.first()?.get(at)?.as_deref()
 }
 
@@ -81,16 +82,16 @@ pub async fn flushed(client: &Client) -> Result<Lsn> {
     text.map_err(|error| translate(&error, END))?.parse()
 }
 
-/// Finds the position that a stream must reach to have delivered every finished transaction.
+/// Finds the head: once a stream reaches this position, it has delivered every finished transaction.
 ///
 /// A server flushes whole pages, so the flushed log may end inside a record of an open transaction. A stream cannot
-/// reach that position until the transaction writes more. So the result is capped at the end of a whole record, and the
-/// cap moves only when another transaction ends.
+/// reach that position until the transaction writes more. So the tracker caps the head at the end of a complete record,
+/// and moves this cap forward only when a transaction ends.
 #[derive(Debug, Default)]
-pub struct Ended(Option<(String, Lsn)>);
+pub struct HeadTracker(Option<(String, Lsn)>);
 
-impl Ended {
-    /// Asks the server for the position. Use the same session for each call.
+impl HeadTracker {
+    /// Asks the server for the position that a stream must reach. Use the same session for each call.
     pub async fn ask(&mut self, client: &Client) -> Result<Lsn> {
         // The snapshot changes whenever a transaction ends. `offset 0` makes the server read the end of the log only
         // once.
@@ -143,15 +144,15 @@ mod tests {
 
     #[test]
     fn an_open_transaction_does_not_move_the_head() {
-        let mut ended = Ended::default();
+        let mut tracker = HeadTracker::default();
         let now = |written, snapshot: &str| Some((Lsn(written), snapshot.to_owned()));
-        assert_eq!(ended.capped(Lsn(100), now(100, "7:7:")), Lsn(100));
+        assert_eq!(tracker.capped(Lsn(100), now(100, "7:7:")), Lsn(100));
         // The open transaction writes beyond the end of a page, and the server flushes that page.
-        assert_eq!(ended.capped(Lsn(8192), now(9000, "7:7:")), Lsn(100));
+        assert_eq!(tracker.capped(Lsn(8192), now(9000, "7:7:")), Lsn(100));
         // Another transaction commits.
-        assert_eq!(ended.capped(Lsn(9100), now(9100, "7:9:7")), Lsn(9100));
-        assert_eq!(ended.capped(Lsn(16384), now(17000, "7:9:7")), Lsn(9100));
-        assert_eq!(ended.capped(Lsn(50), None), Lsn(50), "a standby has replayed whole records");
+        assert_eq!(tracker.capped(Lsn(9100), now(9100, "7:9:7")), Lsn(9100));
+        assert_eq!(tracker.capped(Lsn(16384), now(17000, "7:9:7")), Lsn(9100));
+        assert_eq!(tracker.capped(Lsn(50), None), Lsn(50), "a standby has replayed whole records");
     }
 
     #[test]

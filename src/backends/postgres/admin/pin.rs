@@ -4,8 +4,8 @@
 //! position after the pin, and the slot has confirmed nothing beyond the pin. If another program alters the publication
 //! meanwhile, driftless takes the pin again.
 //!
-//! A transaction becomes visible a moment after its commit is in the log. If it waits for a synchronous standby, that
-//! moment is long. So [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
+//! A commit is in the log before other sessions can see it. With a synchronous standby, this delay can be long. So
+//! [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: pause between two checks for the oldest open transaction. A commit takes milliseconds to become visible.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A pin, and how it was taken.
+/// A position in the server's log from which the slot keeps all changes, and the server's state at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pin {
     /// Identity of the server.
@@ -40,14 +40,15 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Returns the pin as a checkpoint for the partition of `slot`.
+    /// Returns a checkpoint which says that `slot` is at the pinned position.
     pub fn checkpoint(&self, slot: &str) -> Checkpoint {
         self.identity.checkpoint(slot, self.at)
     }
 }
 
-/// Creates publication and slot, if they are missing or unusable, and takes a pin. Each of `tables` must have a usable
-/// key. Pass `followed` if this source's own tail is reading the slot, so that it stays connected.
+/// Takes a [`Pin`]. First creates the publication and the slot, if they are missing or unusable. Each of `tables` must
+/// have a usable key. Set `followed` if this process is already reading the slot; `pin` then leaves that connection
+/// open.
 pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], followed: bool) -> Result<Pin> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let publication = options.publication();
@@ -57,18 +58,18 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
     let state = if followed {
         let mut state = slot::inspect(&client, &name).await?;
         if let Some(state) = &mut state {
-            state.user = state.user.take().filter(|(_, user)| user.as_deref() != Some(endpoint.application_name()));
+            state.reader.take_if(|(_, reader)| reader.as_deref() == Some(endpoint.application_name()));
         }
         state
     } else {
-        slot::freed(&client, &name, endpoint.application_name()).await?
+        slot::wait_until_free(&client, &name, endpoint.application_name()).await?
     };
     // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
     let fork = head::ancestors(&mut conn, identity.timeline).await?.pop();
     let confirmed = state.as_ref().and_then(|state| state.confirmed).filter(|_| !followed);
-    let is_behind = confirmed.zip(fork).is_some_and(|(confirmed, fork)| confirmed <= fork.at);
-    let keep = usable(state.as_ref(), &name, &identity, endpoint)? && !is_behind;
+    let predates_failover = confirmed.zip(fork).is_some_and(|(confirmed, fork)| confirmed <= fork.at);
+    let keep = usable(state.as_ref(), &name, &identity, endpoint)? && !predates_failover;
     // Change the publication only after `usable`, which fails if another process reads the slot. That process still
     // needs the publication as it is.
     publication::ensure(&client, &publication, tables, options.manage_publication).await?;
@@ -76,14 +77,13 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
         if !options.manage_slot {
             // Not a Config error: a promoted server may lack the slot until an operator has created it.
             return Err(Error::refused(format!(
-                "use replication slot {name}: it is missing or no longer usable, and manage.slot is off; run: {}{}",
+                "cannot use replication slot {name}: it is missing or unusable, and manage.slot is off; run: {}{}",
                 state.map_or_else(String::new, |_| format!("select pg_drop_replication_slot('{name}'); ")),
                 slot::statement(&name)
             )));
         }
-        let behind =
-            || is_behind.then(|| "its position is from before the server's last failover or restore".to_owned());
-        if let Some(why) = state.as_ref().and_then(SlotState::dead).or_else(behind) {
+        let outdated = predates_failover.then(|| "its position predates the last failover or restore".to_owned());
+        if let Some(why) = state.as_ref().and_then(SlotState::why_unreadable).or(outdated) {
             tracing::warn!(slot = name, why, "dropping a replication slot that can no longer be used");
             slot::drop(&client, &name).await?;
         }
@@ -105,7 +105,7 @@ pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], f
 }
 
 /// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
-pub async fn kept(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
+pub async fn confirmed_checkpoint(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
     let name = options.slot();
@@ -119,25 +119,25 @@ pub async fn kept(endpoint: &Endpoint, options: &Options) -> Result<Option<Check
 fn usable(state: Option<&SlotState>, name: &str, identity: &Identity, endpoint: &Endpoint) -> Result<bool> {
     let Some(state) = state else { return Ok(false) };
     refuse_foreign(state, name, &identity.database, endpoint)?;
-    Ok(state.dead().is_none() && state.confirmed.is_some())
+    Ok(state.why_unreadable().is_none() && state.confirmed.is_some())
 }
 
-/// Fails if the slot `name` belongs to another database, program or server. `ours` is the stream's database. Slot names
-/// are server-wide, so a pipeline of another database may own the slot. Neither `manage` nor waiting helps then.
+/// Fails if the slot `name` belongs to another program, another server, or a database other than `ours`. Slot names are
+/// server-wide, so two pipelines on one server need different names, even if their databases differ.
 ///
 /// # Errors
-/// Config or Refused; Transient while this stream's last session still exists.
+/// Config or Refused. Transient if an earlier session of this pipeline still holds the slot.
 pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endpoint) -> Result<()> {
     if let Some(database) = state.database.as_deref().filter(|database| *database != ours) {
         return Err(Error::config(format!(
-            "use replication slot {name}: it belongs to database {database:?}; choose another `name` for this pipeline"
+            "cannot use replication slot {name}: it belongs to database {database:?}; give this pipeline another `name`"
         )));
     }
     state.usable_by(name, endpoint.application_name()).map_err(Error::blame_server)?;
     if state.synced {
         // Not a Config error: after the standby is promoted, driftless can use the slot.
         return Err(Error::refused(format!(
-            "use replication slot {name}: this server is a standby, and the slot is a copy of its primary's; name the \
+            "cannot use replication slot {name}: this server is a standby, and has only a copy of the slot; name the \
              primary in `src`"
         )));
     }
@@ -168,9 +168,9 @@ async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
     client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, WAITING))
 }
 
-/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` would not do:
-/// it only follows the newest transaction that has *ended*. `None` on a standby, where replayed changes are visible at
-/// once.
+/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` cannot replace
+/// this id: it counts only transactions that have *ended*, so it can be too low. Returns `None` on a standby, where
+/// replayed changes are visible at once.
 pub async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
     let sql =
         "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";
@@ -186,13 +186,13 @@ pub async fn have_ended(client: &Client, next: i64) -> Result<bool> {
 /// Waits until every transaction that is open now has ended.
 async fn wait_until_visible(client: &Client) -> Result<()> {
     let Some(next) = next_transaction_id(client).await? else { return Ok(()) };
-    let (mut logged_at, waits) = (Instant::now(), Waiting::told("open transactions of the source to end"));
+    let (mut logged_at, waits) = (Instant::now(), Waiting::logged_by_caller("open transactions of the source to end"));
     while !have_ended(client, next).await? {
         if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
             let who = open_transactions(client).await.unwrap_or_default().join(", ");
             tracing::warn!(waits_for = who, "waiting for open transactions to end; end them to continue at once");
-            waits.names(format!("open transactions of the source to end: {who}"));
+            waits.describe(format!("open transactions of the source to end: {who}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -4,8 +4,8 @@
 //! in between. If it starts beyond the end of the log, the server silently waits forever. So this module checks both
 //! before a stream is opened.
 //!
-//! A position does not name its timeline. So a position after a timeline switch is valid only if the slot's confirmed
-//! position is after that switch too. Only a reader of the new timeline can have confirmed it.
+//! A position does not say which timeline it belongs to. If the saved position is after a timeline switch, the slot's
+//! confirmed position must be after that switch too. This proves that the reader has followed the new timeline.
 
 use crate::backends::postgres::admin::head::Identity;
 use crate::backends::postgres::admin::history::Fork;
@@ -26,9 +26,9 @@ pub struct Server<'a> {
 }
 
 /// Returns the position to start from, if the stream can continue from the checkpoint `from`. Otherwise fails with
-/// `PositionLost` and the reason. `name` is the slot's name, and `slot` its state; `None` if it does not exist.
+/// `PositionLost` and the reason. `slot` is the state of the slot `name`, or `None` if that slot does not exist.
 pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &Checkpoint) -> Result<Lsn> {
-    let lost = |why: String| Err(Error::position_lost(format!("follow PostgreSQL with slot {name}: {why}")));
+    let lost = |why: String| Err(Error::position_lost(format!("cannot follow PostgreSQL with slot {name}: {why}")));
     let partition = server.identity.partition(name);
     if !from.names(&partition) {
         let others = from.iter().filter(|(other, _)| !other.is_engine()).map(|(other, _)| other.as_str());
@@ -40,11 +40,11 @@ pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &C
     }
     let position = from.get(&partition);
     if *position == Position::End {
-        return lost("the checkpoint marks the server's WAL as ended, but WAL has no end".into());
+        return lost("the checkpoint is invalid: it says that the server's WAL has ended, but WAL never ends".into());
     }
     let from = Lsn::of(position)?.unwrap_or(Lsn::INVALID);
     let Some(slot) = slot else { return lost("the slot is missing".into()) };
-    if let Some(why) = slot.dead() {
+    if let Some(why) = slot.why_unreadable() {
         return lost(format!("the slot can no longer be read: {why}"));
     }
     let Some(confirmed) = slot.confirmed else { return lost("the slot was never completely created".into()) };
@@ -91,7 +91,7 @@ mod tests {
         flushed: u64,
         forks: &'static [(u32, u64)],
         from: u64,
-        goes_on: bool,
+        resumes: bool,
     }
 
     const NEW: &[(u32, u64)] = &[];
@@ -102,9 +102,9 @@ mod tests {
         slot: Option<SlotState>,
         forks: &'static [(u32, u64)],
         from: u64,
-        goes_on: bool,
+        resumes: bool,
     ) -> Case {
-        Case { what, slot, flushed: 200, forks, from, goes_on }
+        Case { what, slot, flushed: 200, forks, from, resumes }
     }
 
     #[test]
@@ -137,9 +137,9 @@ mod tests {
             let from = [(identity.partition("s"), Lsn(case.from).position())].into_iter().collect();
             let verdict = prove(&server, "s", case.slot.as_ref(), &from);
             match verdict {
-                Ok(at) => assert!(case.goes_on && at == Lsn(case.from), "{}", case.what),
+                Ok(at) => assert!(case.resumes && at == Lsn(case.from), "{}", case.what),
                 Err(error) => {
-                    assert!(!case.goes_on, "{}: {error}", case.what);
+                    assert!(!case.resumes, "{}: {error}", case.what);
                     assert_eq!(error.fault(), Fault::PositionLost, "{}", case.what);
                 }
             }

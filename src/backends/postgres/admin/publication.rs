@@ -21,7 +21,8 @@ pub struct State {
     pub all_tables: bool,
     /// Schemas that the publication publishes as a whole.
     pub schemas: Vec<String>,
-    /// Whether the publication publishes inserts, updates, deletes and truncates, with `publish_via_partition_root`.
+    /// Whether the publication has the options that driftless needs: it publishes inserts, updates, deletes and
+    /// truncates, and has `publish_via_partition_root`.
     pub complete: bool,
     /// The publication's tables, and whether each has a filter for rows or columns.
     pub tables: BTreeMap<TableName, bool>,
@@ -40,11 +41,12 @@ impl State {
     }
 
     /// Whether the publication has the options that driftless needs, and publishes `table` unfiltered.
-    pub fn brings(&self, table: &TableName) -> bool {
+    pub fn streams_all_changes(&self, table: &TableName) -> bool {
         self.complete && self.publishes(&table.schema, &table.name)
     }
 
-    /// Returns a value that changes whenever the publication may have left out changes of `table` for a while.
+    /// Returns a text that changes whenever the publication's options or its entry for `table` change. If the text has
+    /// changed, the stream may have missed changes of the table.
     pub fn fingerprint(&self, table: &TableName) -> String {
         format!("{}.{}", self.version, self.entries.get(table).copied().unwrap_or_default())
     }
@@ -64,18 +66,16 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<State>> {
                join pg_catalog.pg_namespace n on n.oid = c.relnamespace, lateral pg_catalog.to_jsonb(r) j where r.prpubid = $1";
         let (mut tables, mut entries) = (BTreeMap::new(), BTreeMap::new());
         for row in client.query(sql, &[&oid]).await? {
-            let table = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
+            let table = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
             entries.insert(table.clone(), row.try_get(3)?);
             tables.insert(table, row.try_get(2)?);
         }
         let mut schemas = Vec::new();
-        let known = "select pg_catalog.to_regclass('pg_catalog.pg_publication_namespace') is not null";
-        if client.query_one(known, &[]).await?.try_get(0)? {
+        let has_schemas = "select pg_catalog.to_regclass('pg_catalog.pg_publication_namespace') is not null";
+        if client.query_one_scalar::<bool, _>(has_schemas, &[]).await? {
             let sql = "select n.nspname::text from pg_catalog.pg_publication_namespace p \
                  join pg_catalog.pg_namespace n on n.oid = p.pnnspid where p.pnpubid = $1";
-            for row in client.query(sql, &[&oid]).await? {
-                schemas.push(row.try_get(0)?);
-            }
+            schemas = client.query_scalar(sql, &[&oid]).await?;
         }
         let (all_tables, complete, version) = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
         Ok(Some(State { all_tables, schemas, complete, tables, version, entries }))
@@ -85,20 +85,20 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<State>> {
 
 const OPTIONS: &str = "publish = 'insert, update, delete, truncate', publish_via_partition_root = true";
 
-/// Returns the statements that make the publication `name` publish exactly the tables `wanted`; none if it already
-/// does. `state` is its present state.
+/// Returns the statements that make the publication `name` publish exactly the tables `wanted`. The list is empty if
+/// nothing must change. `state` is the publication's present state, or `None` if it does not exist.
 pub fn plan(name: &str, state: Option<&State>, wanted: &BTreeSet<TableName>) -> Result<Vec<String>> {
     let publication = quoted(name);
     if wanted.is_empty() {
-        return Err(Error::config(format!("set up publication {name}: there is no table to publish")));
+        return Err(Error::config(format!("cannot set up publication {name}: there is no table to publish")));
     }
     let Some(state) = state else {
         return Ok(vec![format!("create publication {publication} for table {} with ({OPTIONS})", list(wanted))]);
     };
     if state.all_tables {
         return Err(Error::config(format!(
-            "set up publication {name}: it publishes all tables, but must publish only the copied ones; if no other \
-             program uses it, run: drop publication {publication}"
+            "cannot set up publication {name}: it publishes all tables, but must publish only the copied ones; if no \
+             other program uses it, run: drop publication {publication}"
         )));
     }
     let mut statements = Vec::new();
@@ -130,8 +130,8 @@ fn list<'t>(tables: impl IntoIterator<Item = &'t TableName>) -> String {
 /// Makes the publication `name` publish exactly `tables`. Returns whether it had to be changed.
 ///
 /// # Errors
-/// Config in two cases, and nothing has changed then. If `manage` is off or the role lacks the right, the error has the
-/// statements to run. If tables lack a usable replica identity, the error names them.
+/// Config, with the statements to run, if `manage` is off or the role lacks the right. Config, with the tables' names,
+/// if tables lack a usable replica identity. In both cases the publication stays unchanged.
 pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: bool) -> Result<bool> {
     let wanted: BTreeSet<_> = tables.iter().cloned().collect();
     let statements = plan(name, inspect(client, name).await?.as_ref(), &wanted)?;
@@ -142,7 +142,7 @@ pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: b
     let by_hand = statements.join("; ");
     if !manage {
         require_replica_identity(client, &wanted, &attempt).await?;
-        return Err(Error::config(format!("{attempt}: manage.publication is off; run: {by_hand}")));
+        return Err(Error::config(format!("cannot {attempt}: manage.publication is off; run: {by_hand}")));
     }
     let run = async {
         // The stream must find the publication in the log before the slot's first position. So the commit must not be
@@ -190,16 +190,16 @@ pub async fn version(client: &Client, name: &str) -> Result<String> {
     client.query_one_scalar(sql, &[&name]).await.map_err(|error| translate(&error, "inspect a publication"))
 }
 
-/// SQL condition: table `c` has no replica identity. Like the server (RelationGetIndexList), the condition ignores a
-/// key that is not valid, unique and immediate. A partitioned table has no rows of its own, so its leaf partitions
-/// count.
+/// SQL condition: table `c` has no replica identity. As in the server (RelationGetIndexList), a key counts only if it
+/// is valid, unique and not deferrable. A partitioned table has no rows of its own, so apply the condition to its leaf
+/// partitions.
 const NO_REPLICA_IDENTITY: &str = "c.relkind = 'r' and c.relreplident <> 'f' and not exists ( \
      select from pg_catalog.pg_index i where i.indrelid = c.oid and i.indisvalid and i.indisunique and i.indimmediate \
        and case c.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident else false end)";
 
 /// Finds tables of the publication `name` whose updates and deletes the server refuses, because these tables have lost
 /// their key.
-pub async fn broken(client: &Client, name: &str) -> Result<Vec<TableName>> {
+pub async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<TableName>> {
     let sql = format!(
         "select n.nspname::text, t.relname::text from pg_catalog.pg_publication p \
            join pg_catalog.pg_publication_rel r on r.prpubid = p.oid join pg_catalog.pg_class t on t.oid = r.prrelid \
@@ -212,45 +212,45 @@ pub async fn broken(client: &Client, name: &str) -> Result<Vec<TableName>> {
 }
 
 /// Removes from the publication `name` all tables that have lost their key. While such a table is published, the server
-/// refuses the application's updates of it. Does nothing without `manage`, or if the role lacks the right.
+/// refuses the application's updates of it. Does nothing if `manage` is false, or if the role may not alter the
+/// publication.
 pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
-    let broken = if manage { broken(client, name).await? } else { Vec::new() };
-    if broken.is_empty() {
+    let keyless = if manage { keyless_tables(client, name).await? } else { Vec::new() };
+    if keyless.is_empty() {
         return Ok(());
     }
-    let (publication, mut done) = (quoted(name), alter(client, &without(name, &broken)).await);
+    let (publication, mut done) = (quoted(name), alter(client, &removal_statement(name, &keyless)).await);
     if done.as_ref().is_err_and(|error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
         // Another session has locked a table, perhaps for hours to build an index. A new publication without these
         // tables needs no lock on them.
         let state = inspect(client, name).await?.unwrap_or_default();
-        let others = list(state.tables.keys().filter(|table| !broken.contains(table)));
+        let others = list(state.tables.keys().filter(|table| !keyless.contains(table)));
         let others = if others.is_empty() { others } else { format!("for table {others}") };
         let anew =
             format!("drop publication {publication}; create publication {publication} {others} with ({OPTIONS})");
         done = alter(client, &anew).await;
     }
+    let ignored = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];
     match done {
         Ok(()) => tracing::error!(
-            tables = broken.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+            tables = keyless.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
             "some tables have lost their key: driftless removed them from the publication, so that the source accepts \
              their updates; give them a primary key, and driftless copies them again"
         ),
         // Ignore the error: `watch` looks for such tables again, and logs the statement that an operator must run.
-        Err(error)
-            if [Some(&SqlState::INSUFFICIENT_PRIVILEGE), Some(&SqlState::UNDEFINED_OBJECT)].contains(&error.code()) => {
-        }
+        Err(error) if error.code().is_some_and(|code| ignored.contains(code)) => {}
         Err(error) => return Err(translate(&error, "take tables without a key out of the publication")),
     }
     Ok(())
 }
 
 /// Returns the statement that takes `tables` out of the publication `name`.
-pub fn without(name: &str, tables: &[TableName]) -> String {
+pub fn removal_statement(name: &str, tables: &[TableName]) -> String {
     format!("alter publication {} drop table {}", quoted(name), list(tables))
 }
 
-/// Handles a change of table `oid` from a time when the table had no key. Calls [`withdraw_keyless`], and fails if the
-/// table is still published.
+/// Removes tables without a key from the publication ([`withdraw_keyless`]), and fails if table `oid` is still
+/// published afterwards. The stream calls this when it receives a change that was made while that table had no key.
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
@@ -262,15 +262,15 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
     if !is_published.map_err(|error| translate(&error, "inspect a publication"))? {
         return Ok(());
     }
-    let broken = broken(client, name).await?;
-    if broken.is_empty() {
+    let keyless = keyless_tables(client, name).await?;
+    if keyless.is_empty() {
         let why = "the table had no key for a while, so the copy lacks some of its changes: a resync follows";
         return Err(Error::position_lost(why));
     }
     Err(Error::refused(format!(
         "the table has lost its key, and the source refuses its updates while it is published: give it a primary key \
          again, or run: {}",
-        without(name, &broken)
+        removal_statement(name, &keyless)
     )))
 }
 
@@ -298,7 +298,7 @@ pub async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> 
 }
 
 fn names(rows: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Vec<TableName>> {
-    let name = |row: &Row| Ok(TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?));
+    let name = |row: &Row| Ok(TableName { schema: row.try_get(0)?, name: row.try_get(1)? });
     let names = rows.and_then(|rows| rows.iter().map(name).collect::<Result<_, tokio_postgres::Error>>());
     names.map_err(|error| translate(&error, "check the replica identity of tables"))
 }
@@ -309,8 +309,9 @@ async fn require_replica_identity(client: &Client, tables: &BTreeSet<TableName>,
         return Ok(());
     }
     Err(Error::config(format!(
-        "{attempt}: these tables have no replica identity, so the source would refuse their updates and deletes: {}; \
-         give each a primary key that is not deferrable, or run: alter table <table> replica identity full",
+        "cannot {attempt}: these tables have no replica identity, so the source would refuse their updates and \
+         deletes: {}; give each a primary key that is not deferrable, or run: alter table <table> replica identity \
+         full",
         keyless.join(", ")
     )))
 }

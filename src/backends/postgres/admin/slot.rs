@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use tokio_postgres::Client;
+use tokio_postgres::{Client, Row};
 
-use crate::backends::postgres::admin::head::FLUSHED;
+use crate::backends::postgres::admin::head::{FLUSHED, column};
 use crate::backends::postgres::admin::quoted;
 use crate::backends::postgres::conn::{QueryError, ReplicationConn, translate};
 use crate::backends::postgres::ddl::literal;
@@ -29,8 +29,8 @@ pub struct SlotState {
     pub database: Option<String>,
     /// Whether the slot ends with its session.
     pub temporary: bool,
-    /// The server process that uses the slot, with its application name if the role may see it.
-    pub user: Option<(i32, Option<String>)>,
+    /// The id of the server process that reads the slot, and its application name if the role may see that name.
+    pub reader: Option<(i32, Option<String>)>,
     /// Whether the server still has the log that the slot needs: `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
     /// The position from which the server keeps the log for the slot.
@@ -51,7 +51,7 @@ pub struct SlotState {
 
 impl SlotState {
     /// Returns the reason why the slot can no longer be read; `None` if it can.
-    pub fn dead(&self) -> Option<String> {
+    pub fn why_unreadable(&self) -> Option<String> {
         match (&self.invalidation, self.wal_status.as_deref()) {
             (Some(why), _) => Some(format!("the server has invalidated it ({why})")),
             (None, Some("lost")) => Some("the server has removed WAL that the slot needs".to_owned()),
@@ -59,8 +59,8 @@ impl SlotState {
         }
     }
 
-    /// Whether an open transaction at the source holds the slot back, so that a faster reader would not help. The sign
-    /// is much retained WAL of which the reader has confirmed nearly all. `limit` is `max_retained`, in bytes.
+    /// Whether an open transaction at the source keeps the slot from releasing WAL. The sign of this is that the slot
+    /// retains a lot of WAL, although the reader has confirmed nearly all of it. `limit` is `max_retained`, in bytes.
     pub fn is_held_back(&self, limit: u64) -> bool {
         let (Some(restart), Some(confirmed), Some(retained)) = (self.restart, self.confirmed, self.retained) else {
             return false;
@@ -69,41 +69,34 @@ impl SlotState {
         Retention::of(retained, limit) != Retention::Fine && unread < limit / 4
     }
 
-    /// Fails if this stream cannot use the slot `name`, or if another process uses it. Never drop a stream's own slot
-    /// because of this error: the slot keeps the changes that the sink still needs.
+    /// Fails if the slot `name` is not a permanent pgoutput slot, or if another process reads it. Do not drop the slot
+    /// because of this error: it may hold changes that the sink still needs.
     pub fn usable_by(&self, name: &str, application_name: &str) -> Result<()> {
         let attempt = format!("use replication slot {name}");
         let advice = "choose another `name` for this pipeline, or drop the slot";
-        match (&self.plugin, self.temporary) {
-            (None, _) => return Err(Error::config(format!("{attempt}: it is a physical slot; {advice}"))),
-            (Some(plugin), _) if plugin != PLUGIN => {
-                return Err(Error::config(format!("{attempt}: its output plugin is {plugin}, not {PLUGIN}; {advice}")));
-            }
-            (_, true) => return Err(Error::config(format!("{attempt}: it is temporary; {advice}"))),
-            _ => {}
-        }
-        match &self.user {
-            None => Ok(()),
+        let unusable = |why: &str| Err(Error::config(format!("cannot {attempt}: {why}; {advice}")));
+        match (&self.plugin, &self.reader) {
+            (None, _) => unusable("it is a physical slot"),
+            (Some(plugin), _) if plugin != PLUGIN => unusable(&format!("its output plugin is {plugin}, not {PLUGIN}")),
+            _ if self.temporary => unusable("it is temporary"),
+            (_, None) => Ok(()),
             // The server may keep this stream's last session for a while after its process has ended.
-            Some((pid, Some(name))) if name == application_name => Err(Error::transient(format!(
-                "{attempt}: a driftless process with the same `name` still reads it (server process {pid}); if that \
-                 process has ended, the server frees the slot within wal_sender_timeout; if it runs another pipeline, \
-                 give this pipeline another `name`"
+            (_, Some((pid, Some(name)))) if name == application_name => Err(Error::transient(format!(
+                "cannot {attempt}: a driftless process with the same `name` still reads it (server process {pid}); if \
+                 that process has ended, the server frees the slot within wal_sender_timeout; if it runs another \
+                 pipeline, give this pipeline another `name`"
             ))),
-            Some((pid, name)) => {
-                let name = name.as_deref().unwrap_or("unknown application");
-                Err(Error::config(format!(
-                    "{attempt}: {name:?} reads it now and takes this pipeline's changes; stop that program, or run: \
-                     select pg_terminate_backend({pid})"
-                )))
-            }
+            (_, Some((pid, name))) => Err(Error::config(format!(
+                "cannot {attempt}: {:?} reads it now and consumes this pipeline's changes; stop that program, or run: \
+                 select pg_terminate_backend({pid})",
+                name.as_deref().unwrap_or("unknown application")
+            ))),
         }
     }
 }
 
 /// Reads the state of the slot `name`; `None` if it does not exist.
 pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
-    let attempt = "inspect a replication slot";
     // Columns that only later versions of PostgreSQL have are read through JSON, where a missing column is null.
     let sql = format!(
         "select s.plugin::text, s.database::text, s.temporary, s.active_pid, a.application_name, s.wal_status, \
@@ -116,14 +109,14 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
     );
     let read = async {
         let Some(row) = client.query_opt(&sql, &[&name]).await? else { return Ok(None) };
-        let user: Option<i32> = row.try_get(3)?;
+        let pid: Option<i32> = row.try_get(3)?;
         let application: Option<String> = row.try_get(4)?;
         let lsn = |at| row.try_get::<_, Option<&str>>(at).map(|text| text.and_then(|text| text.parse().ok()));
         Ok(Some(SlotState {
             plugin: row.try_get(0)?,
             database: row.try_get(1)?,
             temporary: row.try_get(2)?,
-            user: user.map(|pid| (pid, application)),
+            reader: pid.map(|pid| (pid, application)),
             wal_status: row.try_get(5)?,
             restart: lsn(6)?,
             confirmed: lsn(7)?,
@@ -134,25 +127,25 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
             synced: row.try_get(12)?,
         }))
     };
-    read.await.map_err(|error: tokio_postgres::Error| translate(&error, attempt))
+    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a replication slot"))
 }
 
-/// LIMIT: the number of times that [`freed`] checks a busy slot, and the pause between checks. If the slot is still
+/// LIMIT: how many times [`wait_until_free`] checks a busy slot, and the pause between checks. If the slot is still
 /// busy after that, the engine retries the whole attempt.
 const BUSY_SLOT_POLLS: (u32, Duration) = (10, Duration::from_millis(500));
 
-/// Terminates a reader that has been silent for 15 seconds; driftless reports at least every ten. Has no effect if the
-/// role lacks `pg_read_all_stats`, because the role then cannot see the reader's state.
+/// Terminates a reader of the slot that has sent no status for 15 seconds. A running driftless sends one at least every
+/// ten seconds. Has no effect if the role lacks `pg_read_all_stats`, because it then cannot see the reader's state.
 const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_replication \
      where pid = $1 and state is not null and coalesce(reply_time, backend_start) < pg_catalog.now() - interval '15 seconds'";
 
-/// Like [`inspect`], but first waits up to five seconds for an earlier process of this stream to release the slot. If
+/// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state. If
 /// that process is suspended or cut off from the network, terminates its session.
-pub async fn freed(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
+pub async fn wait_until_free(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
     for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;
-        let user = state.as_ref().and_then(|state| state.user.as_ref());
-        let Some((pid, _)) = user.filter(|(_, user)| user.as_deref() == Some(application_name)) else {
+        let reader = state.as_ref().and_then(|state| state.reader.as_ref());
+        let Some((pid, _)) = reader.filter(|(_, reader)| reader.as_deref() == Some(application_name)) else {
             return Ok(state);
         };
         match client.query(TERMINATE_SILENT_READER, &[pid]).await {
@@ -172,35 +165,31 @@ pub fn statement(name: &str) -> String {
 }
 
 /// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
-/// open transactions to end. Meanwhile this function logs them at the interval `every`, querying through `monitor`.
+/// open transactions to end. Meanwhile this function looks them up through `monitor`, and logs them periodically.
 pub async fn create(conn: &mut ReplicationConn, monitor: &Client, name: &str, every: Duration) -> Result<Lsn> {
+    const FAILOVER: &str = "(SNAPSHOT 'nothing', FAILOVER)";
+    const ORDINARY: &str = "(SNAPSHOT 'nothing')";
     let attempt = format!("create replication slot {name}");
     let rows = conn.simple_query("select pg_catalog.pg_backend_pid()").await.map_err(|e| e.during(&attempt))?;
-    let pid: i32 = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok()).unwrap_or(conn.backend_pid);
-    let version = conn.server_version;
-    let command = |options: &str| format!("CREATE_REPLICATION_SLOT {} LOGICAL {PLUGIN} {options}", quoted(name));
-    let mut answer = None;
-    if version >= 170_000 {
-        let failover = command("(SNAPSHOT 'nothing', FAILOVER)");
-        match wait_and_log_blockers(conn.simple_query(&failover), monitor, pid, (&attempt, every)).await {
-            Err(QueryError::Server(error)) if !matches!(error.code.as_str(), "42710" | "53400") => tracing::warn!(
-                slot = name,
-                code = error.code,
-                "the server cannot create a failover slot; creating an ordinary one"
-            ),
-            given => answer = Some(given),
-        }
-    }
-    let answer = match answer {
-        Some(answer) => answer,
-        None => {
-            let plain = command(if version >= 150_000 { "(SNAPSHOT 'nothing')" } else { "NOEXPORT_SNAPSHOT" });
-            wait_and_log_blockers(conn.simple_query(&plain), monitor, pid, (&attempt, every)).await
+    let pid: i32 = column(&rows, 0).and_then(|pid| pid.parse().ok()).unwrap_or(conn.backend_pid);
+    let mut options = match conn.server_version {
+        170_000.. => FAILOVER,
+        150_000..170_000 => ORDINARY,
+        _ => "NOEXPORT_SNAPSHOT",
+    };
+    let rows = loop {
+        let command = format!("CREATE_REPLICATION_SLOT {} LOGICAL {PLUGIN} {options}", quoted(name));
+        match wait_and_log_blockers(conn.simple_query(&command), monitor, pid, (&attempt, every)).await {
+            // If the slot exists (42710) or all slots are in use (53400), an ordinary slot would fail too.
+            Err(QueryError::Server(error)) if options == FAILOVER && !matches!(&*error.code, "42710" | "53400") => {
+                tracing::warn!(slot = name, code = error.code, "cannot create a failover slot; creating a normal one");
+                options = ORDINARY;
+            }
+            answer => break answer.map_err(|error| with_advice(error, &attempt))?,
         }
     };
-    let rows = answer.map_err(|error| with_advice(error, &attempt))?;
-    let point = rows.first().and_then(|row| row.get(1)?.as_deref()?.parse().ok());
-    point.ok_or_else(|| Error::corrupt(format!("{attempt}: the server's answer has an unexpected form")))
+    let position = column(&rows, 1).and_then(|position| position.parse().ok());
+    position.ok_or_else(|| Error::corrupt(format!("cannot {attempt}: the server's answer has an unexpected form")))
 }
 
 fn with_advice(error: QueryError, attempt: &str) -> Error {
@@ -224,7 +213,8 @@ fn with_advice(error: QueryError, attempt: &str) -> Error {
     Error::refused(format!("{}; {advice}", error.during(attempt)))
 }
 
-/// Awaits `work`. At the interval `every`, queries through `monitor` what blocks the server process `pid`, and logs it.
+/// Awaits `work`, and meanwhile logs which transactions block the server process `pid`. Looks them up in the session
+/// `monitor`, once per interval `every`.
 async fn wait_and_log_blockers<T>(
     work: impl Future<Output = T>,
     monitor: &Client,
@@ -232,7 +222,7 @@ async fn wait_and_log_blockers<T>(
     (attempt, every): (&str, Duration),
 ) -> T {
     let mut work = std::pin::pin!(work);
-    let waits = Waiting::told("the source's server to create the replication slot");
+    let waits = Waiting::logged_by_caller("the source's server to create the replication slot");
     loop {
         if let Ok(done) = tokio::time::timeout(every, work.as_mut()).await {
             return done;
@@ -242,57 +232,50 @@ async fn wait_and_log_blockers<T>(
                 let who = who.join(", ");
                 tracing::warn!(
                     waits_for = who,
-                    "{attempt}: waiting for older transactions to end; end them to continue at once"
+                    "cannot {attempt} yet: waiting for older transactions to end; end them to continue at once"
                 );
-                waits.names(format!("older transactions of the source to end: {who}"));
+                waits.describe(format!("older transactions of the source to end: {who}"));
             }
-            Ok(_) => tracing::warn!("{attempt}: waiting for the server"),
-            Err(error) => tracing::debug!(%error, "could not ask which transactions the server waits for"),
+            Ok(_) => tracing::warn!("cannot {attempt} yet: waiting for the server"),
+            Err(error) => tracing::debug!(%error, "cannot ask which transactions the server waits for"),
         }
     }
 }
 
 /// Lists what blocks the server process `pid`: `process 4711 (open for 12 s)`.
-pub(super) async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
+async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
     let sql = "select b.pid, extract(epoch from pg_catalog.now() - a.xact_start)::int8 \
          from pg_catalog.unnest(pg_catalog.pg_blocking_pids($1)) b(pid) \
          left join pg_catalog.pg_stat_activity a on a.pid = b.pid";
-    let rows = monitor
-        .query(sql, &[&pid])
-        .await
-        .map_err(|error| translate(&error, "ask which sessions block a server process"))?;
-    Ok(rows
-        .iter()
-        .map(|row| match (row.try_get::<_, i32>(0).unwrap_or(0), row.try_get::<_, Option<i64>>(1).ok().flatten()) {
-            (0, _) => "a prepared transaction (see pg_prepared_xacts)".to_owned(),
-            (pid, Some(seconds)) => format!("process {pid} (open for {seconds} s)"),
-            (pid, None) => format!("process {pid}"),
-        })
-        .collect())
+    let rows = monitor.query(sql, &[&pid]).await.map_err(|error| translate(&error, "look up blocking sessions"))?;
+    let describe = |row: &Row| match (row.try_get::<_, i32>(0).unwrap_or(0), row.try_get::<_, i64>(1).ok()) {
+        (0, _) => "a prepared transaction (see pg_prepared_xacts)".to_owned(),
+        (pid, Some(seconds)) => format!("process {pid} (open for {seconds} s)"),
+        (pid, None) => format!("process {pid}"),
+    };
+    Ok(rows.iter().map(describe).collect())
 }
 
 /// Removes the slot `name`. Returns whether it existed.
 pub async fn drop(client: &Client, name: &str) -> Result<bool> {
-    let attempt = format!("drop replication slot {name}");
     let sql = "select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name = $1";
-    let rows = client.query(sql, &[&name]).await.map_err(|error| {
-        let ours = translate(&error, &attempt);
-        match error.code().map(|code| code.code()) {
-            Some("55006") => Error::transient(format!("{ours}; first stop the process that uses the slot")),
-            _ => ours,
+    let rows = client.query(sql, &[&name]).await;
+    match rows.map_err(|error| translate(&error, format!("drop replication slot {name}"))) {
+        Err(error) if error.code() == Some("55006") => {
+            Err(Error::transient(format!("{error}; first stop the process that uses the slot")))
         }
-    })?;
-    Ok(!rows.is_empty())
+        rows => Ok(!rows?.is_empty()),
+    }
 }
 
 /// How close the WAL that the slot retains is to `max_retained`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Retention {
-    /// Below half of the limit.
+    /// The slot retains less than half of `max_retained`.
     Fine,
-    /// At least half of the limit.
+    /// The slot retains at least half of `max_retained`.
     Alarm,
-    /// At the limit.
+    /// The slot retains `max_retained` or more.
     Full,
 }
 
@@ -325,9 +308,9 @@ mod tests {
             (SlotState { plugin: None, ..ours() }, Fault::Config),
             (SlotState { plugin: Some("wal2json".into()), ..ours() }, Fault::Config),
             (SlotState { temporary: true, ..ours() }, Fault::Config),
-            (SlotState { user: Some((7, Some("driftless t".into()))), ..ours() }, Fault::Config),
-            (SlotState { user: Some((7, None)), ..ours() }, Fault::Config),
-            (SlotState { user: Some((7, Some("driftless s".into()))), ..ours() }, Fault::Transient),
+            (SlotState { reader: Some((7, Some("driftless t".into()))), ..ours() }, Fault::Config),
+            (SlotState { reader: Some((7, None)), ..ours() }, Fault::Config),
+            (SlotState { reader: Some((7, Some("driftless s".into()))), ..ours() }, Fault::Transient),
         ] {
             assert_eq!(slot.usable_by("s", "driftless s").unwrap_err().fault(), fault, "{slot:?}");
         }

@@ -1,8 +1,7 @@
-//! Finds data that `tables` matches but driftless does not copy, such as materialized views. A comparison of rows would
-//! miss it.
+//! Finds data that driftless does not copy although it matches the patterns in `tables`, such as materialized views. A
+//! comparison of rows would not notice that this data is missing.
 //!
-//! Invariant: if `verify` finds no difference, everything in the database that the patterns cover was compared or is
-//! listed here.
+//! Invariant: `verify` either compares the data that the patterns cover, or lists it through this module.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +10,7 @@ use tokio_postgres::Client;
 use crate::backends::postgres::admin::TableName;
 use crate::backends::postgres::catalog::{self, Need, Pattern, Scope};
 use crate::backends::postgres::conn::translate;
-use crate::backends::postgres::shape::{Generated, Shape};
+use crate::backends::postgres::shape::{Column, Generated, Shape};
 use crate::backends::postgres::{ddl, sequence};
 use crate::error::Result;
 use crate::model::Unseen;
@@ -29,8 +28,8 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
              where i.inhparent = c.oid and kn.nspname ~ '^_timescaledb_'))
     order by 1, 2";
 
-/// Lists the source's data that is not copied. With `everything`, includes the items that `check` and the log already
-/// report.
+/// Lists the source's data that is not copied. If `everything` is set, also lists tables that cannot be replicated and
+/// sequences that the role may not read. `driftless check` reports those two separately.
 pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
     let rows = client.query(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
@@ -38,16 +37,16 @@ pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) 
         let read = || Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
         let (schema, name, kind): (String, String, String) =
             read().map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))?;
-        if !catalog::means(patterns, &schema, &name) {
+        if !catalog::covers(patterns, &schema, &name) {
             continue;
         }
         let name = TableName::new(schema, name);
-        let (what, mend) = match kind.as_str() {
+        let (what, fix) = match kind.as_str() {
             "m" => ("materialized view", "create it at the destination, and refresh it there"),
             "f" => ("foreign table", "copy it from the server or file that has its rows"),
             _ => ("hypertable of TimescaleDB", "copy it with TimescaleDB's own tools: its rows are in chunks"),
         };
-        all.push(Unseen::new(format!("{what} {} is not copied", name.text()), mend));
+        all.push(Unseen::new(format!("{what} {} is not copied", name.text()), fix));
     }
     if everything {
         let found = catalog::find(client, &Scope::Raw(patterns.to_vec()), Need::Scan).await?;
@@ -57,25 +56,22 @@ pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) 
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
         for sequence in catalog::sequences(client, &tables, patterns).await?.refused {
-            let mend = format!("grant select on sequence {sequence} to the role");
-            all.push(Unseen::new(format!("the role may not read sequence {sequence}"), mend));
+            let fix = format!("grant select on sequence {sequence} to the role");
+            all.push(Unseen::new(format!("the role may not read sequence {sequence}"), fix));
         }
     }
-    all.extend(large_objects(client).await?);
-    Ok(all)
-}
-
-async fn large_objects(client: &Client) -> Result<Option<Unseen>> {
     let sql = "select count(*) from pg_catalog.pg_largeobject_metadata";
     let count: Result<i64, _> = client.query_one_scalar(sql, &[]).await;
     let count = count.map_err(|error| translate(&error, ATTEMPT))?;
-    Ok((count > 0).then(|| {
+    if count > 0 {
         let what = format!(
             "{count} large objects (pg_largeobject) are not copied: columns that refer to them are useless at the \
              destination"
         );
-        Unseen::new(what, "copy them yourself (`pg_dump --large-objects`), or keep the data in a column of type bytea")
-    }))
+        let fix = "copy them yourself (`pg_dump --large-objects`), or keep the data in a column of type bytea";
+        all.push(Unseen::new(what, fix));
+    }
+    Ok(all)
 }
 
 /// Lists how the destination's tables differ from the source's. With `count`, also counts rows whose computed values
@@ -96,13 +92,8 @@ pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count
         for computed in &ours.generated {
             all.extend(check_generated_column(sink, theirs, computed, count).await?);
         }
-        let known = |name: &str| ours.column(name).is_some() || generated_column(ours, name).is_some();
-        let columns = theirs.columns.iter().chain(theirs.generated.iter().map(|generated| &generated.column));
-        for column in columns.filter(|column| !known(&column.name)) {
-            let what = format!(
-                "column {:?} of table {table} exists only at the destination, and is not compared",
-                column.name
-            );
+        for Column { name, .. } in theirs.all_columns().filter(|one| ours.all_columns().all(|c| c.name != one.name)) {
+            let what = format!("column {name:?} of table {table} exists only at the destination, and is not compared");
             all.push(Unseen::new(what, ""));
         }
         sequences.extend(ours.sequences.iter().map(|one| TableName::new(&*one.schema, &*one.name)));
@@ -115,16 +106,14 @@ pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count
         }
     }
     let sequences: Vec<TableName> = sequences.into_iter().collect();
-    let there = sequence::standing(sink, &sequences).await?;
-    for name in sequences.iter().filter(|name| !there.iter().any(|one| one.name == **name)) {
-        let mend = format!(
+    let existing = sequence::read_states(sink, &sequences).await?;
+    for name in sequences.iter().filter(|name| !existing.iter().any(|one| one.name == **name)) {
+        let fix = format!(
             "create sequence {name}, add it to the column defaults that use it at the source, and run `driftless \
              verify --repair`"
         );
-        all.push(Unseen::new(
-            format!("sequence {} does not exist at the destination, or the role may not read it", name.text()),
-            mend,
-        ));
+        let what = format!("sequence {} does not exist at the destination, or the role may not read it", name.text());
+        all.push(Unseen::new(what, fix));
     }
     Ok(all)
 }
@@ -141,7 +130,7 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
     let made = sink.query("select name from driftless.made_table order by name", &[]).await.unwrap_or_default();
     let names = made.iter().filter_map(|row| row.try_get::<_, String>(0).ok()?.parse::<TableName>().ok());
     let mut all = Vec::new();
-    for table in names.filter(|table| catalog::means(patterns, &table.schema, &table.name)) {
+    for table in names.filter(|table| catalog::covers(patterns, &table.schema, &table.name)) {
         if is_there(sink, &table).await? && !is_there(source, &table).await? {
             let what = format!("table {} exists only at the destination: the source no longer has it", table.text());
             all.push(Unseen::new(what, format!("drop table {table}")));
@@ -150,12 +139,9 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
     Ok(all)
 }
 
-fn generated_column<'s>(shape: &'s Shape, name: &str) -> Option<&'s Generated> {
-    shape.generated.iter().find(|generated| generated.column.name == name)
-}
-
-/// Checks `ours`, a generated column of the source. The stream lacks its values, so the destination must compute them
-/// with the source's expression. With `count`, counts the rows whose value differs from that expression.
+/// Checks that the destination's table `theirs` computes the source's generated column `ours` with the same expression.
+/// It must, because the stream does not carry generated values. If `count` is set, also counts the rows whose value
+/// differs from the result of the source's expression.
 async fn check_generated_column(
     sink: &Client,
     theirs: &Shape,
@@ -163,11 +149,11 @@ async fn check_generated_column(
     count: bool,
 ) -> Result<Option<Unseen>> {
     let (name, table) = (&ours.column.name, theirs.full_name());
-    let quoted = ddl::qualified(&theirs.schema, &theirs.name);
+    let quoted = theirs.table_name();
     let is_ordinary = theirs.column(name).is_some();
-    let same = generated_column(theirs, name).is_some_and(|theirs| theirs.column.default == ours.column.default);
+    let same = theirs.generated_column(name).is_some_and(|theirs| theirs.column.default == ours.column.default);
     let (false, Some(expression)) = (same, &ours.column.default) else { return Ok(None) };
-    if !is_ordinary && generated_column(theirs, name).is_none() {
+    if !is_ordinary && theirs.generated_column(name).is_none() {
         let what = format!("the destination's table {table} lacks column {name:?}, which the source computes");
         return Ok(Some(Unseen::new(what, "")));
     }
@@ -185,8 +171,8 @@ async fn check_generated_column(
     let what =
         format!("column {name:?} of table {table} is computed by the source, and {how} at the destination{rows}");
     let kind = &ours.column.type_name;
-    let mend = format!(
+    let fix = format!(
         "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) stored"
     );
-    Ok((is_ordinary || differ > 0).then(|| Unseen { rows: differ.unsigned_abs(), ..Unseen::new(what, mend) }))
+    Ok((is_ordinary || differ > 0).then(|| Unseen { rows: differ.unsigned_abs(), ..Unseen::new(what, fix) }))
 }

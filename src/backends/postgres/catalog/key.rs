@@ -5,7 +5,7 @@
 //! primary key, then the first unique index by name. A deferrable key is not usable: one statement may swap its values
 //! between rows. If these changes were applied one after the other, the rows would overwrite each other.
 
-use super::super::ddl;
+use super::super::name::quoted;
 use super::super::shape::{Column, Identity, Shape};
 
 /// The properties of an index that decide whether it is a usable key.
@@ -25,10 +25,8 @@ pub struct Candidate {
 impl Candidate {
     /// Returns why this index of the table `shape` is not a usable key; `None` if it is one.
     fn flaw(&self, shape: &Shape) -> Option<&'static str> {
-        let generated = shape.generated.iter().map(|generated| &generated.column);
-        let columns: Vec<&Column> = shape.columns.iter().chain(generated).collect();
         let all = |test: fn(&Column) -> bool| {
-            self.columns.iter().all(|number| columns.iter().any(|column| column.number == *number && test(column)))
+            self.columns.iter().all(|&number| shape.all_columns().any(|column| column.number == number && test(column)))
         };
         if !self.unique {
             Some("is not unique")
@@ -39,19 +37,19 @@ impl Candidate {
         } else if !self.valid {
             Some("is not valid")
         } else if !all(|_| true) {
-            Some("holds an expression")
+            Some("contains an expression")
         } else if !all(|column| column.not_null) {
-            Some("holds a column that may be null")
+            Some("contains a nullable column")
         } else if shape.generated.iter().any(|generated| self.columns.contains(&generated.column.number)) {
-            Some("holds a generated column")
+            Some("contains a generated column")
         } else {
             None
         }
     }
 }
 
-/// Chooses the key of the table `shape` from its indexes `candidates`. With `tail`, the server must log the key with
-/// every change. `mismatched_partitions` are those whose replica identity differs from the table's.
+/// Chooses the key of the table `shape` from its indexes `candidates`. If `tail` is set, the server must also log
+/// the key with every change. `mismatched_partitions` lists partitions whose replica identity is not the table's.
 ///
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.
@@ -88,9 +86,9 @@ pub fn choose<'c>(
 
 /// Fails unless the server logs this key with every change.
 fn require_logged_key(shape: &Shape, key: &Candidate, mismatched_partitions: &[String]) -> Result<(), String> {
-    let quoted = ddl::qualified(&shape.schema, &shape.name);
+    let table = shape.table_name();
     if shape.unlogged {
-        return Err(format!("it is unlogged, so its changes are not in the WAL; run: alter table {quoted} set logged"));
+        return Err(format!("it is unlogged, so its changes are not in the WAL; run: alter table {table} set logged"));
     }
     let enough = match shape.identity {
         Identity::Full => true,
@@ -99,16 +97,16 @@ fn require_logged_key(shape: &Shape, key: &Candidate, mismatched_partitions: &[S
         Identity::Nothing => false,
     };
     if !enough {
-        let index = if key.primary { "default".to_owned() } else { format!("using index \"{}\"", key.name) };
+        let index = if key.primary { "default".to_owned() } else { format!("using index {}", quoted(&key.name)) };
         return Err(format!(
             "its replica identity does not log the key {:?}, so its updates would fail once it is published; run: \
-             alter table {quoted} replica identity {index}",
+             alter table {table} replica identity {index}",
             key.name
         ));
     }
     if !mismatched_partitions.is_empty() {
         return Err(format!(
-            "the replica identity of these partitions differs from their table's: {}; set it to the table's",
+            "the replica identity of these partitions differs from their table's: {}; give them the table's identity",
             mismatched_partitions.join(", ")
         ));
     }

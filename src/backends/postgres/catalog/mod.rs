@@ -25,14 +25,14 @@ use super::options::Options;
 use super::sequence;
 use super::shape::Shape;
 
-pub use pattern::{Pattern, means};
+pub use pattern::{Pattern, covers};
 
-/// Which tables to look for.
+/// Which tables of a database driftless replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// Teleport's `kv`, in the first schema of the search path that has it.
     Teleport,
-    /// The tables that these patterns cover, see [`means`].
+    /// The tables that these patterns cover, see [`covers`].
     Raw(Vec<Pattern>),
 }
 
@@ -52,11 +52,12 @@ impl Scope {
 /// What the caller needs the tables for. This decides which tables are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Reading the existing rows.
+    /// The caller reads the existing rows.
     Scan,
-    /// Reading the rows and following their changes. The server must log the key of every change.
+    /// The caller reads the rows and follows their changes. The server must log the key of every change.
     Tail,
-    /// Writing rows by the source's key. No table is refused; without a usable key of its own, `Shape::key` is empty.
+    /// The caller writes rows at a destination, and identifies them by the key of the source's table. So no table is
+    /// refused. If a table has no usable key of its own, its `Shape::key` is empty.
     Columns,
 }
 
@@ -79,7 +80,7 @@ pub struct Found {
 }
 
 impl Found {
-    /// Returns the tables. Fails if one was refused.
+    /// Returns the tables, or fails if any table cannot be replicated.
     ///
     /// # Errors
     /// Config, naming all refused tables at once.
@@ -87,12 +88,12 @@ impl Found {
         if self.refused.is_empty() {
             return Ok(self.tables);
         }
-        let mut message = format!("replicate tables: {} of them cannot be replicated", self.refused.len());
-        for refusal in &self.refused {
-            message.push_str(&format!("; {}: {}", refusal.table, refusal.why));
-        }
-        message.push_str("; change them, or leave them out: add \"!schema.table\" to `tables`");
-        Err(Error::config(message))
+        let reasons: String = self.refused.iter().map(|one| format!("{}: {}; ", one.table, one.why)).collect();
+        Err(Error::config(format!(
+            "cannot replicate {} of the tables: {reasons}change them, or leave them out: add \"!schema.table\" to \
+             `tables`",
+            self.refused.len()
+        )))
     }
 }
 
@@ -119,8 +120,8 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
     .await
 }
 
-/// Reads a sink's definitions of the tables `sources`, and skips tables that the sink lacks. The key and the form of
-/// bodies (text or binary) come from the source; columns are matched by name. Do not call it within a transaction.
+/// Reads the definitions of the sink's tables that have the same names as `sources`. Each gets the key and the row
+/// format (text or binary) of the source's table; columns are matched by name. Do not call it within a transaction.
 ///
 /// # Errors
 /// Config if a table lacks a column of the source's key.
@@ -130,10 +131,9 @@ pub async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shap
         let mut found = read::tables(client, &oids, Need::Columns).await?;
         for shape in &mut found.tables {
             let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
-            adopt_key_and_format(
-                shape,
-                source.ok_or_else(|| Error::bug("read the catalog: it returned an unexpected table"))?,
-            )?;
+            let source =
+                source.ok_or_else(|| Error::bug("cannot read the catalog: it returned an unexpected table"))?;
+            adopt_key_and_format(shape, source)?;
         }
         Ok(found.tables)
     })
@@ -162,11 +162,7 @@ async fn teleport(client: &Client, oid: u32, need: Need) -> Result<Found> {
         shape.flat_key = true;
         set_form(shape, true);
         if shape.key.len() != 1 || shape.key.iter().any(|&column| shape.columns[column].name != "key") {
-            return Err(Error::config(format!(
-                "read table {:?}: its primary key is not the column `key`, so it is not a Teleport backend of schema \
-                 version 2",
-                shape.full_name()
-            )));
+            return Err(kvrow::not_teleports(shape, "its primary key is not the column `key`"));
         }
     }
     Ok(found)
@@ -180,7 +176,7 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
     for column in source.key.iter().filter_map(|&index| source.columns.get(index)) {
         key.push(shape.column(&column.name).ok_or_else(|| {
             Error::config(format!(
-                "read table {:?} of the destination: it has no column {:?}, which is part of the source's key",
+                "cannot read table {:?} of the destination: it has no column {:?}, which is part of the source's key",
                 shape.full_name(),
                 column.name
             ))
@@ -205,8 +201,8 @@ pub async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> 
     .await
 }
 
-/// Whether another server can read the binary form of every column: no value holds an object id that may differ there.
-/// Does not check that the server can stream binary, which needs version 14.
+/// Whether another server can read the binary form of every column, see [`Shape::portable`]. Does not check that the
+/// source can stream binary, which needs PostgreSQL 14.
 pub fn binary_is_portable(tables: &[Shape]) -> bool {
     tables.iter().all(|shape| shape.portable)
 }
@@ -260,10 +256,10 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
         }
     }
     let names: Vec<_> = readable.iter().map(|(name, _)| name.clone()).collect();
-    let standing = sequence::standing(client, &names).await?;
+    let states = sequence::read_states(client, &names).await?;
     for (name, sequence) in readable {
         // A sequence that was just dropped is missing here.
-        let Some(now) = standing.iter().find(|now| now.name == name) else { continue };
+        let Some(now) = states.iter().find(|now| now.name == name) else { continue };
         found.values.push(SequenceValue {
             schema: name.schema,
             name: name.name,
@@ -304,7 +300,7 @@ async fn locked(client: &Client) -> Option<Error> {
            and l.database = (select oid from pg_database where datname = current_database())";
     let tables: String = client.query_one(sql, &[]).await.ok()?.try_get(0).ok()?;
     Some(Error::transient(format!(
-        "read the definitions of tables: some are locked: {tables}; wait until the locks are released, or end \
-         these processes with pg_terminate_backend"
+        "cannot read the table definitions: these tables are locked: {tables}; wait until the locks are released, or \
+         end these processes with pg_terminate_backend"
     )))
 }

@@ -20,7 +20,7 @@ pub struct Pattern {
 }
 
 /// Whether a list of patterns covers the table `schema`.`table`: one pattern matches it, and none excludes it.
-pub fn means(patterns: &[Pattern], schema: &str, table: &str) -> bool {
+pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
     let any = |excludes| patterns.iter().any(|pattern| pattern.excludes == excludes && pattern.matches(schema, table));
     any(false) && !any(true)
 }
@@ -32,8 +32,8 @@ impl FromStr for Pattern {
         let (name, excludes) = text.strip_prefix('!').map_or((text, false), |name| (name, true));
         name.parse().map(|name| Self { name, excludes }).map_err(|()| {
             Error::config(format!(
-                "read the table pattern {text:?}: write schema.table, for example public.*, and put a part that holds a \
-                 dot into double quotes"
+                "cannot read the table pattern {text:?}: write schema.table, for example public.*; if a schema or \
+                 table name contains a dot, put it in double quotes"
             ))
         })
     }
@@ -62,8 +62,8 @@ impl std::fmt::Display for Pattern {
     }
 }
 
-/// Whether `pattern` matches the whole `text`. A mismatch goes back only to the last star, so the work is bounded by
-/// the product of both lengths.
+/// Whether `pattern` matches the whole `text`. After a mismatch, the search backtracks only to the last `*`. So it
+/// takes at most as many steps as the product of both lengths.
 fn glob(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
     let (mut p, mut t, mut star) = (0, 0, None);
@@ -116,9 +116,9 @@ mod tests {
     #[test]
     fn exclamation_mark_excludes_tables() {
         let patterns: Vec<Pattern> = ["!public.audit_*", "public.*"].map(|text| text.parse().unwrap()).into();
-        assert!(means(&patterns, "public", "accounts"));
-        assert!(!means(&patterns, "public", "audit_2026") && !means(&patterns, "other", "accounts"));
-        assert!(!means(&patterns[..1], "public", "accounts"), "an exclusion alone selects no table");
+        assert!(covers(&patterns, "public", "accounts"));
+        assert!(!covers(&patterns, "public", "audit_2026") && !covers(&patterns, "other", "accounts"));
+        assert!(!covers(&patterns[..1], "public", "accounts"), "an exclusion alone selects no table");
         assert_eq!(patterns[0].to_string(), "!public.audit_*");
     }
 

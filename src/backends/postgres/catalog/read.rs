@@ -11,7 +11,7 @@ use super::super::conn::translate;
 use super::super::name;
 use super::super::shape::{Column, Constraint, Generated, Identity, Index, Sequence, Shape};
 use super::key::{self, Candidate};
-use super::pattern::{Pattern, means};
+use super::pattern::{Pattern, covers};
 use super::types::Types;
 use super::{Found, Need, Refusal};
 
@@ -129,7 +129,7 @@ where c.relkind in ('r', 'p', 'v', 'm', 'f') and c.relpersistence <> 't'
 order by 2, 3";
 
 pub(super) fn get<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T> {
-    row.try_get(index).map_err(|_| Error::corrupt(format!("read the catalog: column {index} has an unexpected type")))
+    row.try_get(index).map_err(|_| Error::corrupt(format!("cannot read the catalog: column {index} has a wrong type")))
 }
 
 /// Returns the value of a column that holds one letter.
@@ -137,7 +137,7 @@ pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
     Ok(get::<&str>(row, index)?.chars().next().unwrap_or_default())
 }
 
-async fn query(client: &Client, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+pub(super) async fn query(client: &Client, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
     client.query(sql, parameters).await.map_err(|error| translate(&error, "read the catalog"))
 }
 
@@ -157,14 +157,14 @@ pub(super) async fn kv(client: &Client) -> Result<Option<u32>> {
     get(&one(client, "select to_regclass('kv')::oid").await?, 0)
 }
 
-/// Like [`kv`], but fails if the table does not exist.
+/// Returns the object id of Teleport's table `kv`. Fails if no schema of the search path has it.
 pub(super) async fn kv_required(client: &Client) -> Result<u32> {
     let row = one(client, "select to_regclass('kv')::oid, current_database()::text").await?;
     get::<Option<u32>>(&row, 0)?.ok_or_else(|| {
         let database: &str = get(&row, 1).unwrap_or_default();
         Error::refused(format!(
-            "read database {database:?}: no schema of the search path has a table kv, so this database holds no \
-             Teleport backend; check the database and the search_path in the connection string, or use layout: raw"
+            "cannot read database {database:?}: no schema of the search path has a table kv, so this database holds \
+             no Teleport backend; check the database and the search_path in the connection string, or use layout: raw"
         ))
     })
 }
@@ -184,7 +184,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
                 (*used, exact) = (true, exact || pattern.is_exact());
             }
         }
-        if !means(patterns, schema, name) {
+        if !covers(patterns, schema, name) {
             continue;
         }
         let why = match kind {
@@ -201,10 +201,8 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
     }
     // An exclusion may match nothing, because its table may have been dropped.
     if let Some((pattern, _)) = patterns.iter().zip(&used).find(|(pattern, used)| !**used && !pattern.excludes()) {
-        return Err(Error::refused(format!(
-            "find the tables to replicate: {:?} matches no table that this role can see",
-            pattern.to_string()
-        )));
+        let why = format!("{:?} matches no table that this role can see", pattern.to_string());
+        return Err(Error::refused(why).during("find the tables to replicate"));
     }
     add_children(&rows, patterns, &mut oids)?;
     let mut tables = Vec::with_capacity(oids.len());
@@ -217,7 +215,7 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         }
         // A partition is copied through its root table. If no pattern covers the root, refuse the partition: otherwise
         // a `*` would silently skip its rows.
-        let lacks_root = partition && !covered && means(patterns, schema, name);
+        let lacks_root = partition && !covered && covers(patterns, schema, name);
         if lacks_root && !refused.iter().any(|known| known.table == table) {
             refused.push(Refusal { table, why: PARTITION.into() });
         }
@@ -310,7 +308,7 @@ pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Res
     }
     let rows = query(client, FREE, &[]).await?;
     let mut all: Vec<_> = rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect::<Result<_>>()?;
-    all.retain(|(one, _)| means(patterns, &one.schema, &one.name));
+    all.retain(|(one, _)| covers(patterns, &one.schema, &one.name));
     Ok(all)
 }
 
@@ -318,7 +316,7 @@ pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Res
 #[derive(Default)]
 struct Parts {
     shape: Shape,
-    /// The table's indexes.
+    /// The table's indexes, one of which may become its key.
     candidates: Vec<Candidate>,
     not_portable: bool,
 }
@@ -327,7 +325,7 @@ impl Parts {
     fn column(&mut self, row: &Row, types: &Types) -> Result<()> {
         let type_oid: u32 = get(row, 3)?;
         let (base_oid, base) = types.base(type_oid);
-        let base = base.ok_or_else(|| Error::corrupt("read the catalog: a column has a type that does not exist"))?;
+        let base = base.ok_or_else(|| Error::corrupt("cannot read the catalog: a column's type does not exist"))?;
         let identity: Option<&str> = get(row, 7)?;
         let generated: Option<&str> = get(row, 8)?;
         let column = Column {
@@ -353,7 +351,7 @@ impl Parts {
             base_oid,
             array_oid: base.array,
         };
-        types.needed(type_oid, &mut self.shape.types, &mut self.shape.unsupported);
+        types.add_needed(type_oid, &mut self.shape.types, &mut self.shape.unsupported);
         if let Some(generated) = generated {
             self.shape.generated.push(Generated { column, is_virtual: generated == "v" });
         } else {
@@ -381,11 +379,8 @@ impl Parts {
             // The build of this index has failed or is still running, so the index may not cover all rows.
             self.shape.invalid.push(candidate.name.clone());
         } else if !belongs_to_constraint {
-            self.shape.indexes.push(Index {
-                name: candidate.name.clone(),
-                unique: candidate.unique,
-                definition: get(row, 10)?,
-            });
+            let index = Index { name: candidate.name.clone(), unique: candidate.unique, definition: get(row, 10)? };
+            self.shape.indexes.push(index);
         }
         if candidate.identity {
             self.shape.identity_index = Some(candidate.name.clone());
@@ -420,11 +415,8 @@ impl Parts {
             Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why })),
         };
         shape.key_index = key.name.clone();
-        shape.key = key
-            .columns
-            .iter()
-            .filter_map(|number| shape.columns.iter().position(|column| column.number == *number))
-            .collect();
+        let index_of = |number: &i16| shape.columns.iter().position(|column| column.number == *number);
+        shape.key = key.columns.iter().filter_map(index_of).collect();
         Ok(Ok(shape))
     }
 }

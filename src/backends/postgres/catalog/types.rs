@@ -6,16 +6,15 @@ use tokio_postgres::Client;
 
 use crate::error::Result;
 
-use super::super::conn::translate;
 use super::super::name;
 use super::super::shape::{UserType, UserTypeKind};
-use super::read::{get, letter};
+use super::read::{get, letter, query};
 
 /// Object ids below this value are the same on every server; higher ones may differ.
 const FIRST_UNSTABLE_OID: u32 = 10_000;
 /// LIMIT: levels of nested types. Each level takes one query. Real types have far fewer levels.
 const MAX_DEPTH: usize = 32;
-/// Types whose values are object ids: `reg*`.
+/// The `reg*` types, such as `regclass`, whose values are object ids.
 const NAMES_BY_OID: [u32; 11] = [24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191];
 
 const SQL: &str = "
@@ -41,7 +40,12 @@ select t.oid, n.nspname::text, t.typname::text, t.typtype::text, t.typcategory::
     where a.attrelid = t.typrelid and a.attnum > 0 and not a.attisdropped order by a.attnum),
   coalesce((select c.relkind = 'c' from pg_class c where c.oid = t.typrelid), false), t.typarray,
   (select quote_ident(sn.nspname) || '.' || quote_ident(s.proname)
-    from pg_proc s join pg_namespace sn on sn.oid = s.pronamespace where s.oid = t.typsend)
+    from pg_proc s join pg_namespace sn on sn.oid = s.pronamespace where s.oid = t.typsend),
+  array(select case when a.attcollation <> ft.typcollation
+      then quote_ident(an.nspname) || '.' || quote_ident(ac.collname) end
+    from pg_attribute a join pg_type ft on ft.oid = a.atttypid
+      left join pg_collation ac on ac.oid = a.attcollation left join pg_namespace an on an.oid = ac.collnamespace
+    where a.attrelid = t.typrelid and a.attnum > 0 and not a.attisdropped order by a.attnum)
 from pg_type t
   join pg_namespace n on n.oid = t.typnamespace
   join pg_proc f on f.oid = t.typoutput
@@ -85,21 +89,20 @@ impl Types {
     /// Reads the types `oids` and the types that they consist of.
     pub async fn read(client: &Client, oids: impl IntoIterator<Item = u32>) -> Result<Self> {
         let mut types = BTreeMap::new();
-        let mut wanted: Vec<u32> = oids.into_iter().collect();
+        let mut unread: Vec<u32> = oids.into_iter().collect();
         for _ in 0..MAX_DEPTH {
-            wanted.sort_unstable();
-            wanted.dedup();
-            wanted.retain(|oid| *oid != 0 && !types.contains_key(oid));
-            if wanted.is_empty() {
+            unread.sort_unstable();
+            unread.dedup();
+            unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
+            if unread.is_empty() {
                 break;
             }
-            let rows =
-                client.query(SQL, &[&wanted]).await.map_err(|error| translate(&error, "read the catalog of types"))?;
-            wanted.clear();
+            let rows = query(client, SQL, &[&unread]).await?;
+            unread.clear();
             for row in &rows {
                 let one = of_row(row)?;
-                wanted.extend([one.element, one.base, one.subtype]);
-                wanted.extend(&one.fields);
+                unread.extend([one.element, one.base, one.subtype]);
+                unread.extend(&one.fields);
                 types.insert(get(row, 0)?, one);
             }
         }
@@ -108,8 +111,7 @@ impl Types {
 
     /// Returns the object id and the description of the type `oid`; for a domain, those of its base type. The
     /// description is `None` if the type was not read.
-    pub fn base(&self, oid: u32) -> (u32, Option<&Type>) {
-        let mut oid = oid;
+    pub fn base(&self, mut oid: u32) -> (u32, Option<&Type>) {
         for _ in 0..MAX_DEPTH {
             match self.0.get(&oid) {
                 Some(domain) if domain.kind == 'd' => oid = domain.base,
@@ -119,7 +121,8 @@ impl Types {
         (oid, None)
     }
 
-    /// Whether another server can read the binary form of the type `oid`: it holds no object ids that may differ there.
+    /// Whether another server can read the binary form of the type `oid`. It cannot if that form holds object ids,
+    /// unless these are the same on every server.
     pub fn is_portable(&self, oid: u32) -> bool {
         let (oid, Some(one)) = self.base(oid) else { return false };
         let part = |oid: u32| oid < FIRST_UNSTABLE_OID && self.is_portable(oid);
@@ -132,39 +135,39 @@ impl Types {
         }
     }
 
-    /// Adds to `made` the user-defined types that the type `oid` needs, and that type itself. Each type comes after
+    /// Adds to `types` the user-defined types that the type `oid` needs, and that type itself. Each type comes after
     /// those that it needs. `unsupported` gets the types that driftless cannot create.
-    pub fn needed(&self, oid: u32, made: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
+    pub fn add_needed(&self, oid: u32, types: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
         let Some(one) = self.0.get(&oid) else { return };
         if one.schema == "pg_catalog" || one.schema == "information_schema" {
             return;
         }
         if one.category == 'A' && one.element != 0 && one.kind == 'b' {
-            return self.needed(one.element, made, unsupported);
+            return self.add_needed(one.element, types, unsupported);
         }
-        if made.iter().any(|known| known.schema == one.schema && known.name == one.name) {
+        if types.iter().any(|known| known.schema == one.schema && known.name == one.name) {
             return;
         }
-        let push = |kind, made: &mut Vec<UserType>| {
-            made.push(UserType { schema: one.schema.clone(), name: one.name.clone(), kind });
+        let push = |kind, types: &mut Vec<UserType>| {
+            types.push(UserType { schema: one.schema.clone(), name: one.name.clone(), kind });
         };
         if let Some(extension) = &one.extension {
-            return push(UserTypeKind::Extension(extension.clone()), made);
+            return push(UserTypeKind::Extension(extension.clone()), types);
         }
         for part in one.fields.iter().chain([&one.base, &one.subtype]) {
-            self.needed(*part, made, unsupported);
+            self.add_needed(*part, types, unsupported);
         }
         match &one.definition {
-            Some(kind) => push(kind.clone(), made),
+            Some(kind) => push(kind.clone(), types),
             None => {
                 let what = match one.kind {
                     'r' | 'm' => "range type",
                     'c' => "row type of a table",
                     _ => "base type",
                 };
-                let told = format!("the {what} {}", name::text(&one.schema, &one.name));
-                if !unsupported.contains(&told) {
-                    unsupported.push(told);
+                let description = format!("the {what} {}", name::text(&one.schema, &one.name));
+                if !unsupported.contains(&description) {
+                    unsupported.push(description);
                 }
             }
         }
@@ -185,7 +188,9 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
             checks: zip(get(row, 16)?, get(row, 17)?).collect(),
         }),
         'c' if standalone => {
-            Some(UserTypeKind::Composite(zip(get(row, 18)?, get(row, 19)?).map(|(n, t)| (n, t, None)).collect()))
+            let collations: Vec<Option<String>> = get(row, 24)?;
+            let fields = zip(get(row, 18)?, get(row, 19)?).zip(collations);
+            Some(UserTypeKind::Composite(fields.map(|((name, kind), collation)| (name, kind, collation)).collect()))
         }
         _ => None,
     };

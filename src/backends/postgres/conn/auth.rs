@@ -13,10 +13,10 @@ use postgres_protocol::message::backend::{AuthenticationSaslBody, Message};
 use postgres_protocol::message::frontend;
 
 use crate::backends::postgres::conn::conninfo::{ChannelBinding, ConnInfo};
-use crate::backends::postgres::conn::errors::ServerError;
+use crate::backends::postgres::conn::errors::{NO_PASSWORD, ServerError};
 use crate::backends::postgres::conn::replication::{QueryError, ReplicationConn, protocol_violation};
-use crate::backends::postgres::conn::secret::Secret;
 use crate::error::{Error, Result};
+use crate::yaml::Secret;
 
 /// The credentials of a login.
 pub struct Credentials<'a> {
@@ -26,7 +26,7 @@ pub struct Credentials<'a> {
     pub password: Option<&'a Secret>,
 }
 
-/// Sends the start-up message and continues until the server is ready for a query.
+/// Sends the start-up message and logs in. Returns when the server is ready for a query.
 pub async fn start(
     conn: &mut ReplicationConn,
     parameters: &[(&str, &str)],
@@ -34,7 +34,7 @@ pub async fn start(
 ) -> Result<(), QueryError> {
     let mut message = BytesMut::new();
     frontend::startup_message(parameters.iter().copied(), &mut message)
-        .map_err(|_| Error::config("connect to PostgreSQL: user, database or an option holds a zero byte"))?;
+        .map_err(|_| Error::config("the user name, the database name or an option holds a zero byte"))?;
     conn.send(&message).await?;
     authenticate(conn, credentials).await?;
     loop {
@@ -47,30 +47,23 @@ pub async fn start(
 }
 
 async fn authenticate(conn: &mut ReplicationConn, credentials: &Credentials<'_>) -> Result<(), QueryError> {
-    let unbound = |how: &str| match credentials.info.channel_binding {
-        ChannelBinding::Require => Err(QueryError::Lost(Error::config(format!(
-            "connect to PostgreSQL: channel_binding=require cannot be met: {how}"
-        )))),
+    let allow_unbound = |why: &str| match credentials.info.channel_binding {
+        ChannelBinding::Require => Err(no_channel_binding(why)),
         _ => Ok(()),
     };
     match next(conn).await? {
-        Message::AuthenticationOk => return unbound("the server asks for no SCRAM authentication"),
+        Message::AuthenticationOk => return allow_unbound("the server accepts the login without SCRAM"),
         Message::AuthenticationCleartextPassword => {
-            unbound("the server asks for the password in clear text")?;
+            allow_unbound("the server asks for the password in clear text")?;
             send_password(conn, password(credentials)?).await?;
         }
         Message::AuthenticationMd5Password(body) => {
-            unbound("the server asks for an MD5 hash")?;
+            allow_unbound("the server asks for an MD5 hash")?;
             let hash = md5_hash(credentials.info.user.as_bytes(), password(credentials)?, body.salt());
             send_password(conn, hash.as_bytes()).await?;
         }
         Message::AuthenticationSasl(body) => scram(conn, &body, credentials).await?,
-        _ => {
-            return Err(QueryError::Lost(Error::config(
-                "connect to PostgreSQL: the server asks for an authentication method other than a password \
-                 (GSSAPI, SSPI, …); let pg_hba.conf ask for scram-sha-256 or a client certificate",
-            )));
-        }
+        _ => return Err(unsupported("the server asks for an unsupported login method, such as GSSAPI or SSPI")),
     }
     match next(conn).await? {
         Message::AuthenticationOk => Ok(()),
@@ -86,18 +79,12 @@ async fn next(conn: &mut ReplicationConn) -> Result<Message, QueryError> {
 }
 
 fn password<'a>(credentials: &Credentials<'a>) -> Result<&'a [u8]> {
-    credentials.password.map(|password| password.reveal().as_bytes()).ok_or_else(|| {
-        Error::config(
-            "connect to PostgreSQL: the server asks for a password; put it into PGPASSWORD, a passfile or the \
-             connection string",
-        )
-    })
+    credentials.password.map(|password| password.reveal().as_bytes()).ok_or_else(|| Error::config(NO_PASSWORD))
 }
 
 async fn send_password(conn: &mut ReplicationConn, password: &[u8]) -> Result<()> {
     let mut message = BytesMut::new();
-    frontend::password_message(password, &mut message)
-        .map_err(|_| Error::config("connect to PostgreSQL: the password holds a zero byte"))?;
+    frontend::password_message(password, &mut message).map_err(|_| Error::config("the password holds a zero byte"))?;
     conn.send(&message).await
 }
 
@@ -112,39 +99,39 @@ async fn scram(
         plain |= mechanism == sasl::SCRAM_SHA_256;
         plus |= mechanism == sasl::SCRAM_SHA_256_PLUS;
     }
-    let wanted = credentials.info.channel_binding;
-    let end_point = conn.stream.end_point().filter(|_| wanted != ChannelBinding::Disable);
+    let mode = credentials.info.channel_binding;
+    let end_point = conn.stream.end_point().filter(|_| mode != ChannelBinding::Disable);
     let (mechanism, binding) = match (end_point, plus, plain) {
         (Some(hash), true, _) => (sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(hash.to_vec())),
-        _ if wanted == ChannelBinding::Require => {
-            return Err(QueryError::Lost(Error::config(
-                "connect to PostgreSQL: channel_binding=require cannot be met: it needs TLS, a server that offers \
-                 SCRAM-SHA-256-PLUS, and a certificate whose signature names a hash",
-            )));
+        _ if mode == ChannelBinding::Require => {
+            let why = "it needs TLS, a server with SCRAM-SHA-256-PLUS, and a certificate signed with a hash function";
+            return Err(no_channel_binding(why));
         }
         (Some(_), false, true) => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unrequested()),
         (None, _, true) => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported()),
-        _ => {
-            return Err(QueryError::Lost(Error::config(
-                "connect to PostgreSQL: the server offers no SASL mechanism that driftless knows; \
-                 let pg_hba.conf ask for scram-sha-256",
-            )));
-        }
+        _ => return Err(unsupported("the server offers no SASL mechanism that driftless knows")),
     };
     let mut exchange = ScramSha256::new(password(credentials)?, binding);
     let mut message = BytesMut::new();
     frontend::sasl_initial_response(mechanism, exchange.message(), &mut message).map_err(|_| protocol_violation())?;
     conn.send(&message).await?;
     let Message::AuthenticationSaslContinue(body) = next(conn).await? else { return Err(protocol_violation().into()) };
-    exchange.update(body.data()).map_err(|_| not_proved())?;
+    exchange.update(body.data()).map_err(|_| server_proof_failed())?;
     message.clear();
     frontend::sasl_response(exchange.message(), &mut message).map_err(|_| protocol_violation())?;
     conn.send(&message).await?;
     let Message::AuthenticationSaslFinal(body) = next(conn).await? else { return Err(protocol_violation().into()) };
-    exchange.finish(body.data()).map_err(|_| not_proved().into())
+    exchange.finish(body.data()).map_err(|_| server_proof_failed().into())
 }
 
-/// Returns the error for a server that fails its half of SCRAM: the proof that it knows the password.
-fn not_proved() -> Error {
-    Error::config("connect to PostgreSQL: the server could not prove that it knows the password; it may be an impostor")
+fn no_channel_binding(why: &str) -> QueryError {
+    Error::config(format!("channel_binding=require is not met: {why}")).into()
+}
+
+fn unsupported(why: &str) -> QueryError {
+    Error::config(format!("{why}; in pg_hba.conf, ask for scram-sha-256 or a client certificate")).into()
+}
+
+fn server_proof_failed() -> Error {
+    Error::config("the server could not prove that it knows the password; it may be an impostor")
 }

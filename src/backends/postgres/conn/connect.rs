@@ -15,17 +15,15 @@ use crate::backends::postgres::conn::auth::Credentials;
 use crate::backends::postgres::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
 use crate::backends::postgres::conn::dial::{self, Encryption, Failure};
 use crate::backends::postgres::conn::login::{DriverLogin, Login, Role, WireLogin};
-use crate::backends::postgres::conn::passfile::{self, Wanted};
 use crate::backends::postgres::conn::replication::ReplicationConn;
-use crate::backends::postgres::conn::secret::Secret;
 use crate::backends::postgres::conn::session::Session;
 use crate::backends::postgres::conn::spare::{Borrowed, Spare};
 use crate::backends::postgres::conn::stream::Stream;
 use crate::backends::postgres::conn::tls::TlsSetup;
-use crate::backends::postgres::conn::{service, token};
+use crate::backends::postgres::conn::{passfile, service, token};
 use crate::backends::postgres::options::{AuthMode, Options};
 use crate::error::{Error, Fault, Result};
-use crate::yaml;
+use crate::yaml::Secret;
 
 /// LIMIT: timeout for one attempt, login included, if the connection string has none; libpq would wait forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,8 +36,8 @@ struct Inner {
     info: ConnInfo,
     auth: AuthMode,
     application_name: String,
-    /// The connection string with its `${file:…}` references, to read a password that was changed.
-    configured: Option<yaml::Secret>,
+    /// The connection string with its `${file:…}` references. driftless reads these files again to get a new password.
+    configured: Option<Secret>,
     spare: Spare<Client>,
 }
 
@@ -51,7 +49,7 @@ impl Endpoint {
 
     /// Creates the endpoint of the change feed, which may have its own connection string.
     pub fn feed(options: &Options) -> Result<Self> {
-        Self::of(options, options.feed_conn_string())
+        Self::of(options, options.change_feed_conn_string.as_ref().unwrap_or(&options.conn_string))
     }
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
@@ -64,15 +62,16 @@ impl Endpoint {
         Self::build(info, auth, stream, None)
     }
 
-    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<yaml::Secret>) -> Self {
+    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<Secret>) -> Self {
         let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
         Self(Arc::new(Inner { info, auth, application_name, configured, spare: Spare::default() }))
     }
 
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
-        let application_name = Some(self.0.application_name.clone());
-        Self::from_info(ConnInfo { dbname: name.to_owned(), application_name, ..self.0.info.clone() }, self.0.auth, "")
+        let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
+        let application_name = self.0.application_name.clone();
+        Self(Arc::new(Inner { info, auth: self.0.auth, application_name, configured: None, spare: Spare::default() }))
     }
 
     /// Returns the parsed connection string.
@@ -86,10 +85,10 @@ impl Endpoint {
     }
 
     /// Connects with the driver, and applies the settings of `session`. The driver's task runs on the current runtime
-    /// until the client is dropped. Certificate, token and login errors are Refused, not Config, because a rotation can
-    /// cause them temporarily.
+    /// until the client is dropped. Errors of certificates, tokens and logins are [`Fault::Refused`], because they
+    /// can be temporary while credentials are rotated.
     pub async fn session(&self, session: &Session) -> Result<Client> {
-        let (client, settings) = self.search(&DriverLogin).await.map_err(Error::blame_server)?;
+        let (client, settings) = self.try_servers(&DriverLogin).await.map_err(Error::blame_server)?;
         session.prepare(&client, &settings).await?;
         Ok(client)
     }
@@ -101,7 +100,7 @@ impl Endpoint {
 
     /// Connects to the database in replication mode.
     pub async fn replication(&self) -> Result<ReplicationConn> {
-        let mut conn = self.wire(true).await?;
+        let mut conn = self.connect_without_driver(true).await?;
         let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
         let prepared = conn.simple_query(&settings).await;
         prepared.map_err(|error| error.during("prepare a replication connection to PostgreSQL"))?;
@@ -110,14 +109,14 @@ impl Endpoint {
 
     /// Connects without the driver and without replication mode. The check for a connection pooler needs this.
     pub async fn plain(&self) -> Result<ReplicationConn> {
-        self.wire(false).await
+        self.connect_without_driver(false).await
     }
 
-    async fn wire(&self, replication: bool) -> Result<ReplicationConn> {
-        Box::pin(self.search(&WireLogin { replication })).await.map_err(Error::blame_server)
+    async fn connect_without_driver(&self, replication: bool) -> Result<ReplicationConn> {
+        Box::pin(self.try_servers(&WireLogin { replication })).await.map_err(Error::blame_server)
     }
 
-    async fn search<L: Login>(&self, login: &L) -> Result<L::Conn> {
+    async fn try_servers<L: Login>(&self, login: &L) -> Result<L::Conn> {
         let info = &self.0.info;
         let tls = self.tls()?;
         let mut order: Vec<&Target> = info.targets.iter().collect();
@@ -131,7 +130,7 @@ impl Endpoint {
         let mut failures: Vec<Error> = Vec::new();
         for wanted_kind in wanted_kinds {
             for target in &order {
-                match self.reach(login, target, *wanted_kind, tls.as_ref()).await {
+                match self.try_server(login, target, *wanted_kind, tls.as_ref()).await {
                     Ok(conn) => return Ok(conn),
                     Err(Failure::Final(error)) => return Err(error),
                     Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => failures.push(error),
@@ -149,7 +148,7 @@ impl Endpoint {
 
     /// Connects to one server: tries all its addresses, each within the timeout. Fails unless the server matches
     /// `wanted_kind`.
-    async fn reach<L: Login>(
+    async fn try_server<L: Login>(
         &self,
         login: &L,
         target: &Target,
@@ -157,18 +156,13 @@ impl Endpoint {
         tls: Option<&TlsSetup>,
     ) -> Result<L::Conn, Failure> {
         let limit = self.0.info.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
-        let late = || {
-            let seconds = limit.as_secs();
-            Failure::Unreachable(Error::transient(format!(
-                "reach the PostgreSQL server at {target}: no answer within {seconds} s"
-            )))
-        };
+        let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
         let found = tokio::time::timeout(limit, dial::addresses(target)).await.map_err(|_| late())??;
-        let mut last = None;
+        let mut last = dial::unreachable(target, "its host name resolves to no address");
         for address in found {
             for encryption in dial::encryption_modes(self.0.info.tls.mode, &target.host) {
-                let attempt = self.attempt(login, target, address, (*encryption, tls));
-                let failure = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
+                let attempt = self.try_address(login, target, address, (*encryption, tls));
+                last = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
                     Ok(conn) if self.0.info.session == TargetSession::Any => return Ok(conn),
                     Ok(mut conn) => match login.role(&mut conn).await {
                         Ok(role) if matches_kind(role, wanted_kind) => return Ok(conn),
@@ -177,27 +171,21 @@ impl Endpoint {
                     },
                     Err(failure) => failure,
                 };
-                let try_other_mode = matches!(failure, Failure::EncryptionRefused(_));
-                match failure {
-                    Failure::Final(error) => return Err(Failure::Final(error)),
-                    failure => last = Some(failure),
-                }
-                if !try_other_mode {
-                    break;
+                match last {
+                    Failure::Final(_) => return Err(last),
+                    Failure::Unreachable(_) => break,
+                    Failure::EncryptionRefused(_) => {}
                 }
             }
         }
         // If the server refused every encryption mode, the refusal is final.
         Err(match last {
-            Some(Failure::EncryptionRefused(error)) => Failure::Final(error),
-            Some(failure) => failure,
-            None => {
-                Failure::Unreachable(Error::transient(format!("look up the PostgreSQL server {target}: no address")))
-            }
+            Failure::EncryptionRefused(error) => Failure::Final(error),
+            failure => failure,
         })
     }
 
-    async fn attempt<L: Login>(
+    async fn try_address<L: Login>(
         &self,
         login: &L,
         target: &Target,
@@ -216,14 +204,14 @@ impl Endpoint {
         if self.0.auth != AuthMode::Password {
             if !stream.is_encrypted() {
                 return Err(Error::config(format!(
-                    "connect to PostgreSQL at {target}: an access token is sent only over TLS; set sslmode=verify-full"
+                    "cannot connect to PostgreSQL at {target}: an access token needs TLS; set sslmode=verify-full"
                 )));
             }
             return token::fetch(self.0.auth, &|name| std::env::var(name).ok()).await.map(Some);
         }
         if info.password.is_some() {
             // The password may have been rotated since this process started.
-            let now = self.0.configured.as_ref().and_then(yaml::Secret::read_again).and_then(|text| parse(&text).ok());
+            let now = self.0.configured.as_ref().and_then(Secret::read_again).and_then(|text| parse(&text).ok());
             return Ok(now.and_then(|now| now.password).or_else(|| info.password.clone()));
         }
         let host = match &target.host {
@@ -231,8 +219,8 @@ impl Endpoint {
             Host::Unix(dir) if dir.as_os_str() == "/var/run/postgresql" => "localhost".into(),
             Host::Unix(dir) => dir.display().to_string(),
         };
-        let wanted = Wanted { host: &host, port: target.port, dbname: &info.dbname, user: &info.user };
-        Ok(info.passfile.as_deref().and_then(|path| passfile::look_up(path, wanted)))
+        let port = target.port.to_string();
+        Ok(info.passfile.as_deref().and_then(|path| passfile::look_up(path, [&host, &port, &info.dbname, &info.user])))
     }
 }
 
@@ -260,7 +248,7 @@ fn wrong_kind(target: &Target, role: Role) -> Error {
         (false, false) => "a primary that takes writes",
     };
     Error::transient(format!(
-        "connect to PostgreSQL at {target}: it is {is}, but target_session_attrs asks for another kind of server"
+        "cannot use the PostgreSQL server at {target}: it is {is}, but target_session_attrs asks for another kind"
     ))
 }
 
@@ -271,5 +259,5 @@ fn combine_errors(mut failures: Vec<Error>) -> Error {
     }
     let fault = if failures.iter().all(|e| e.fault().is_transient()) { Fault::Transient } else { Fault::Refused };
     let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
-    Error::new(fault, format!("connect to PostgreSQL: none of the servers can be used: {}", all.join("; ")))
+    Error::new(fault, format!("cannot connect to any of the PostgreSQL servers: {}", all.join("; ")))
 }

@@ -4,7 +4,6 @@
 //! which Teleport's connection strings use. One default differs: driftless verifies the certificate of a remote server.
 //! The parser is pure: closures give it the environment and the service file. Invariants: every key is known or refused
 //! by name. A key that would make a connection safer is obeyed or refused, never ignored. No error repeats a value.
-//! Other modules use files and the network (`passfile`, `tls`, `dial`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,9 +13,9 @@ use std::time::Duration;
 pub use tokio_postgres::config::{ChannelBinding, Host};
 
 use crate::backends::postgres::conn::keys::{self, Rule};
-use crate::backends::postgres::conn::secret::Secret;
 use crate::backends::postgres::conn::text::{self, Pairs};
 use crate::error::{Error, Result};
+use crate::yaml::Secret;
 
 /// One server to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +24,7 @@ pub struct Target {
     pub host: Host,
     /// The address to connect to; `None` to look up the name.
     pub address: Option<IpAddr>,
-    /// TCP port, or the number in the socket's name.
+    /// The TCP port. For a Unix-domain socket, the number at the end of its file name.
     pub port: u16,
 }
 
@@ -83,7 +82,7 @@ pub struct TlsOptions {
     pub mode: SslMode,
     /// Whether `sslmode` was set explicitly. Otherwise the mode depends on whether all servers are on this machine.
     pub is_mode_explicit: bool,
-    /// Whether the handshake starts at once, without asking the server first (`sslnegotiation=direct`).
+    /// Whether the TLS handshake starts at once, without asking the server first (`sslnegotiation=direct`).
     pub direct: bool,
     /// Which root certificates are trusted.
     pub roots: Roots,
@@ -93,7 +92,7 @@ pub struct TlsOptions {
     pub cert: Option<(PathBuf, bool)>,
     /// File with the private key of the client certificate.
     pub key: Option<PathBuf>,
-    /// Whether the handshake names the server, unencrypted (SNI).
+    /// Whether the TLS handshake sends the server's name (SNI), which is not encrypted.
     pub sni: bool,
     /// Whether only TLS 1.3 is accepted.
     pub only_tls13: bool,
@@ -113,7 +112,7 @@ pub enum TargetSession {
     PreferStandby,
 }
 
-/// How the socket detects a dead peer. For a field that is `None`, `dial` has a default.
+/// The TCP keepalive settings and timeout, which detect a dead peer. `None` means the default of module `dial`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "libpq's own names")]
 pub struct TcpOptions {
@@ -141,7 +140,7 @@ pub struct ConnInfo {
     pub passfile: Option<PathBuf>,
     /// Name of the database.
     pub dbname: String,
-    /// Start-up options of the session.
+    /// Options for the server at the start of a session, such as `-c search_path=app`.
     pub options: Option<String>,
     /// Application name, if one was set.
     pub application_name: Option<String>,
@@ -151,7 +150,7 @@ pub struct ConnInfo {
     pub tls: TlsOptions,
     /// Whether SCRAM is bound to the TLS channel: libpq's `channel_binding`.
     pub channel_binding: ChannelBinding,
-    /// How the socket detects a dead peer.
+    /// The TCP keepalive settings and timeout, which detect a dead peer.
     pub tcp: TcpOptions,
 }
 
@@ -187,7 +186,7 @@ impl ConnInfo {
 }
 
 fn wrong(key: &str, why: &str) -> Error {
-    Error::config(format!("read the PostgreSQL connection string: `{key}` {why}"))
+    text::wrong(&format!("`{key}` {why}"))
 }
 
 #[derive(Default)]
@@ -198,10 +197,8 @@ impl Parameters {
         match keys::rule(&key) {
             Rule::Used | Rule::Setting => drop(self.0.insert(key, value)),
             Rule::Ignored => {}
-            Rule::Must(allowed) if allowed.contains(&value.as_str()) || value.is_empty() => {}
-            Rule::Must(allowed) => {
-                return Err(wrong(&key, &format!("must be {}", allowed.join(" or "))));
-            }
+            Rule::OnlyValues(allowed) if allowed.contains(&value.as_str()) || value.is_empty() => {}
+            Rule::OnlyValues(allowed) => return Err(wrong(&key, &format!("must be {}", allowed.join(" or ")))),
             Rule::Refused(instead) => return Err(wrong(&key, &format!("is not supported: {instead}"))),
             Rule::Unknown => {
                 return Err(wrong(
@@ -217,21 +214,21 @@ impl Parameters {
         if self.0.contains_key(&key) { Ok(()) } else { self.put(key, value) }
     }
 
-    /// Returns `options`, followed by the settings of the session, such as `search_path`. pgx accepts such settings as
-    /// keys; libpq has only `options` for them.
+    /// Returns the value of the key `options`, and appends `-c name=value` for each key that is a session setting, such
+    /// as `search_path`. pgx accepts such keys; libpq accepts these settings only within `options`.
     fn options(&mut self) -> Option<String> {
-        let given = self.take("options");
+        let options = self.take("options");
         let settings = self.0.iter().filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));
         let settings =
             settings.map(|(key, value)| format!("-c {key}={}", value.replace('\\', "\\\\").replace(' ', "\\ ")));
-        given.into_iter().chain(settings).reduce(|all, next| format!("{all} {next}"))
+        options.into_iter().chain(settings).reduce(|all, next| format!("{all} {next}"))
     }
 
     fn take(&mut self, key: &str) -> Option<String> {
         self.0.remove(key).filter(|value| !value.is_empty())
     }
 
-    /// Reads the value of `key`. As in libpq, zero and less mean "not set".
+    /// Reads the value of `key` as a number. As in libpq, zero and negative numbers mean "not set".
     fn number(&mut self, key: &str) -> Result<Option<u32>> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let number: i32 = value.trim().parse().map_err(|_| wrong(key, "must be a 32-bit integer"))?;
@@ -263,8 +260,7 @@ impl Parameters {
         let home = env("HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
         let user = self.take("user").or_else(|| env("USER")).or_else(|| env("LOGNAME")).filter(|u| !u.is_empty());
         let user = user.ok_or_else(|| wrong("user", "is missing, and neither PGUSER nor USER is set"))?;
-        let usual = || home.as_ref().map(|home| home.join(".pgpass"));
-        let passfile = self.take("passfile").map(PathBuf::from).or_else(usual);
+        let passfile = self.take("passfile").map(PathBuf::from).or_else(|| Some(home.as_ref()?.join(".pgpass")));
         let attrs = [
             ("any", TargetSession::Any),
             ("read-write", TargetSession::ReadWrite),
@@ -286,7 +282,7 @@ impl Parameters {
             session: self.choice("target_session_attrs", TargetSession::Any, &attrs)?,
             dbname: self.take("dbname").unwrap_or_else(|| user.clone()),
             user,
-            password: self.take("password").map(Secret::new),
+            password: self.take("password").map(|password| Secret::new(password, None)),
             passfile,
             options: self.options(),
             application_name: self.take("application_name").or_else(|| self.take("fallback_application_name")),
@@ -311,7 +307,7 @@ impl Parameters {
     /// Reads the TLS settings. If no mode is set, libpq tries TLS and accepts any server. driftless does that only if
     /// all servers are on this machine (`local`); a remote server must prove its identity.
     fn tls(&mut self, home: Option<PathBuf>, local: bool) -> Result<TlsOptions> {
-        let usual = |name: &str| home.as_ref().map(|home| home.join(".postgresql").join(name));
+        let default_file = |name: &str| home.as_ref().map(|home| home.join(".postgresql").join(name));
         let modes = [
             ("disable", SslMode::Disable),
             ("allow", SslMode::Allow),
@@ -323,32 +319,29 @@ impl Parameters {
         let roots = match self.take("sslrootcert") {
             Some(word) if word == "system" => Roots::System,
             Some(path) => Roots::File(path.into()),
-            None => Roots::DefaultFile(usual("root.crt")),
+            None => Roots::DefaultFile(default_file("root.crt")),
         };
         let system = roots == Roots::System;
-        let usual_mode = if local && !system { SslMode::Prefer } else { SslMode::VerifyFull };
+        let default_mode = if local && !system { SslMode::Prefer } else { SslMode::VerifyFull };
         let is_mode_explicit = self.0.get("sslmode").is_some_and(|mode| !mode.is_empty());
-        let mode = self.choice("sslmode", usual_mode, &modes)?;
+        let mode = self.choice("sslmode", default_mode, &modes)?;
         if system && mode != SslMode::VerifyFull {
             return Err(wrong("sslmode", "must be verify-full with sslrootcert=system"));
         }
         let direct = self.choice("sslnegotiation", false, &[("postgres", false), ("direct", true)])?;
         if direct && mode < SslMode::Require {
-            return Err(wrong("sslnegotiation", "can be direct only with sslmode require or stronger"));
+            return Err(wrong("sslnegotiation", "can be `direct` only with sslmode=require or stronger"));
         }
-        let wanted = self.choice("sslcertmode", true, &[("disable", false), ("allow", true)])?;
+        let sends_cert = self.choice("sslcertmode", true, &[("disable", false), ("allow", true)])?;
         let cert = match self.take("sslcert") {
             Some(path) => Some((PathBuf::from(path), true)),
-            None => usual("postgresql.crt").map(|path| (path, false)),
+            None => default_file("postgresql.crt").map(|path| (path, false)),
         };
         let versions = [("TLSv1", 10), ("TLSv1.1", 11), ("TLSv1.2", 12), ("TLSv1.3", 13)];
         let least = self.choice("ssl_min_protocol_version", 12, &versions)?;
         let most = self.choice("ssl_max_protocol_version", 13, &versions)?;
         if most < 12 || most < least {
-            return Err(wrong(
-                "ssl_max_protocol_version",
-                "must allow TLS 1.2 or TLS 1.3, and not be below the minimum",
-            ));
+            return Err(wrong("ssl_max_protocol_version", "must be TLSv1.2 or later, and not below the minimum"));
         }
         Ok(TlsOptions {
             mode,
@@ -356,8 +349,8 @@ impl Parameters {
             direct,
             roots,
             crl: self.take("sslcrl").map(PathBuf::from),
-            cert: cert.filter(|_| wanted),
-            key: self.take("sslkey").map(PathBuf::from).or_else(|| usual("postgresql.key")),
+            cert: cert.filter(|_| sends_cert),
+            key: self.take("sslkey").map(PathBuf::from).or_else(|| default_file("postgresql.key")),
             sni: self.flag("sslsni", true)?,
             only_tls13: least == 13,
             only_tls12: most == 12,
@@ -394,14 +387,11 @@ impl Parameters {
                 let host = match hosts.get(at).map(String::as_str).unwrap_or_default() {
                     "" => address.map_or_else(|| Host::Unix(SOCKETS.into()), |a| Host::Tcp(a.to_string())),
                     dir if dir.starts_with('/') && address.is_some() => {
-                        return Err(wrong(
-                            "hostaddr",
-                            "cannot be used with the directory of a socket in `host`; leave one of them out",
-                        ));
+                        return Err(wrong("hostaddr", "conflicts with the socket directory in `host`; remove one"));
                     }
                     dir if dir.starts_with('/') => Host::Unix(dir.into()),
                     name if name.starts_with('@') => {
-                        return Err(wrong("host", "cannot be a socket in the abstract namespace"));
+                        return Err(wrong("host", "must not be a socket in the abstract namespace"));
                     }
                     name => Host::Tcp(name.to_owned()),
                 };

@@ -37,8 +37,13 @@ pub enum Failure {
     Unreachable(Error),
     /// The server refuses this encryption mode: try the other mode on the same server.
     EncryptionRefused(Error),
-    /// The server answered and refused: try nothing else.
+    /// The server refused the connection or the login: try no other mode and no other server.
     Final(Error),
+}
+
+/// Returns the failure for a server that cannot be reached.
+pub fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
+    Failure::Unreachable(Error::transient(format!("cannot reach the PostgreSQL server at {target}: {why}")))
 }
 
 /// Returns the encryption modes to try for an `sslmode`, in order.
@@ -52,16 +57,14 @@ pub fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
     }
 }
 
-/// Returns the addresses of a server. For a Unix-domain socket, the only entry is `None`.
+/// Looks up the IP addresses of a server. A Unix-domain socket has no address, so its list is `[None]`.
 pub async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failure> {
     if let Some(ip) = target.address {
         return Ok(vec![Some(SocketAddr::new(ip, target.port))]);
     }
     let Host::Tcp(name) = &target.host else { return Ok(vec![None]) };
-    let found = tokio::net::lookup_host((name.as_str(), target.port)).await.map_err(|error| {
-        Failure::Unreachable(Error::transient(format!("look up the PostgreSQL server {name}: {error}")))
-    })?;
-    Ok(found.map(Some).collect())
+    let found = tokio::net::lookup_host((name.as_str(), target.port)).await;
+    Ok(found.map_err(|error| unreachable(target, error))?.map(Some).collect())
 }
 
 /// Opens a stream to one of the [`addresses`] of `target`. `direct` starts TLS without asking the server first.
@@ -72,27 +75,22 @@ pub async fn open(
     tls: Option<&TlsSetup>,
     (tcp, direct): (&TcpOptions, bool),
 ) -> Result<Stream, Failure> {
-    let unreachable = |error: std::io::Error| {
-        Failure::Unreachable(Error::transient(format!("reach the PostgreSQL server at {target}: {error}")))
-    };
+    let failed = |error: std::io::Error| unreachable(target, error);
+    let refused = |why: &str| Failure::Final(Error::config(format!("cannot connect to PostgreSQL at {target}: {why}")));
     let Some(address) = address else {
         let Host::Unix(dir) = &target.host else {
-            return Err(Failure::Final(Error::bug(format!(
-                "reach {target}: it has neither an address nor a socket path"
-            ))));
+            return Err(Failure::Final(Error::bug(format!("cannot reach {target}: it has no address and no socket"))));
         };
         let path = dir.join(format!(".s.PGSQL.{}", target.port));
-        return UnixStream::connect(path).await.map(Stream::Unix).map_err(unreachable);
+        return UnixStream::connect(path).await.map(Stream::Unix).map_err(failed);
     };
-    let mut stream = TcpStream::connect(address).await.map_err(unreachable)?;
-    configure(&stream, tcp).map_err(unreachable)?;
+    let mut stream = TcpStream::connect(address).await.map_err(failed)?;
+    configure(&stream, tcp).map_err(failed)?;
     let (Some(tls), false) = (tls, encryption == Encryption::Clear) else { return Ok(Stream::Tcp(stream)) };
     if !direct && !ask_for_tls(&mut stream, target).await? {
         return match encryption {
             Encryption::TlsIfOffered | Encryption::Clear => Ok(Stream::Tcp(stream)),
-            Encryption::Tls => {
-                Err(Failure::Final(Error::config(format!("connect to PostgreSQL at {target}: {}", tls.missing()))))
-            }
+            Encryption::Tls => Err(refused(tls.no_tls_reason())),
         };
     }
     let name = match &target.host {
@@ -107,18 +105,15 @@ pub async fn open(
         (_, Fault::Transient) => Failure::Unreachable(error),
         _ => Failure::Final(error),
     })?;
-    if direct && !TlsSetup::spoke_postgresql(&tls) {
-        return Err(Failure::Final(Error::config(format!(
-            "connect to PostgreSQL at {target}: the server did not agree to sslnegotiation=direct (it needs \
-             PostgreSQL 17 or later)"
-        ))));
+    if direct && !TlsSetup::agreed_on_protocol(&tls) {
+        return Err(refused("the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later"));
     }
     Ok(Stream::Tls(Box::new(tls)))
 }
 
 async fn ask_for_tls(stream: &mut TcpStream, target: &Target) -> Result<bool, Failure> {
     let broken = |why: String| {
-        Failure::Unreachable(Error::transient(format!("ask the PostgreSQL server at {target} for TLS: {why}")))
+        Failure::Unreachable(Error::transient(format!("cannot ask the PostgreSQL server at {target} for TLS: {why}")))
     };
     let mut question = BytesMut::new();
     frontend::ssl_request(&mut question);
@@ -133,9 +128,9 @@ async fn ask_for_tls(stream: &mut TcpStream, target: &Target) -> Result<bool, Fa
     }
 }
 
-/// LIMIT: timeouts for a dead peer: idle time, interval and count of keepalives. driftless detects such a peer within
-/// about a minute on an idle connection, and within half a minute while it sends data. With the system's default, it
-/// would wait two hours.
+/// LIMIT: the idle time, interval and count of TCP keepalives. driftless detects a dead peer within about a minute on
+/// an idle connection, and within half a minute while it sends data. With the system's default, it would wait two
+/// hours.
 const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(10), 3);
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 

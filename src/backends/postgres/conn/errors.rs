@@ -2,7 +2,7 @@
 //!
 //! Invariant: only severity, SQLSTATE, the primary message and the names of schema, table, column, type and constraint
 //! get through. DETAIL, HINT, WHERE and QUERY can hold values of rows and are dropped. For classes 22, 23, 44 and P0
-//! the primary message is dropped too, because it can quote a value. [`fault_of`] decides the fault of each SQLSTATE.
+//! the primary message is dropped too, because it can quote a value. `fault_of` decides the fault of each SQLSTATE.
 //! The codes are in Appendix A of PostgreSQL's manual.
 
 use std::io;
@@ -15,13 +15,15 @@ use crate::error::{Error, Fault};
 
 /// The SQLSTATE of a lock timeout.
 pub const LOCKED: &str = "55P03";
+pub(super) const NO_PASSWORD: &str =
+    "the server asks for a password; put it into PGPASSWORD, a passfile or the connection string";
 
-/// The parts of an error response that may be shown.
+/// The fields of a server's error response that driftless may show. The other fields can hold values of rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerError {
     /// The SQLSTATE: five characters, see Appendix A of PostgreSQL's manual.
     pub code: String,
-    /// Primary message. [`ServerError::during`] drops it where it could quote a value.
+    /// The error's main text. [`ServerError::during`] leaves it out if it could quote a value of a row.
     pub message: String,
     /// The schema, table, column, constraint and type that the error names.
     pub about: Vec<(&'static str, String)>,
@@ -50,7 +52,7 @@ impl ServerError {
         this
     }
 
-    /// Reads the same fields from an error of the driver.
+    /// Reads the fields that may be shown from an error of the driver.
     pub fn from_driver(error: &DbError) -> Self {
         let about = [
             ("schema", error.schema()),
@@ -79,50 +81,49 @@ impl ServerError {
         self.code == SqlState::CHECK_VIOLATION.code() && names("table") && !names("constraint")
     }
 
-    /// Returns the error for the user. `attempt` says what driftless was doing.
+    /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(&self, attempt: impl std::fmt::Display) -> Error {
-        Error::new(self.fault(), format!("{attempt}: {}", self.sentence())).with_code(&self.code)
+        Error::new(self.fault(), format!("cannot {attempt}: {}", self.sentence())).with_code(&self.code)
     }
 
     fn sentence(&self) -> String {
+        const RAISED: &str = "a function or trigger raised an error";
         let code = &self.code;
         // Messages such as `invalid input syntax for type uuid: "…"` quote the refused value, and a trigger's RAISE can
         // say anything.
-        let mut sentence = match code.get(..2) {
+        let why = match code.get(..2) {
             _ if self.lacks_partition() => {
-                format!(
-                    "the table has no partition for a row: create the partition that the source has (SQLSTATE {code})"
-                )
+                "the table has no partition for a row; create the partition that the source has"
             }
-            Some("22") => format!("the server refuses a value (SQLSTATE {code})"),
-            Some("23" | "44") => format!("a constraint refuses a row (SQLSTATE {code})"),
-            Some("P0") => format!("a function or trigger raised an error (SQLSTATE {code})"),
-            _ if self.message.is_empty() => format!("a function or trigger raised an error (SQLSTATE {code})"),
-            _ if code == LOCKED => format!("another session holds a lock (SQLSTATE {code})"),
-            _ => format!("the server says: {} (SQLSTATE {code})", self.message.trim_end_matches('.')),
+            Some("22") => "the server refuses a value",
+            Some("23" | "44") => "a constraint refuses a row",
+            Some("P0") => RAISED,
+            _ if self.message.is_empty() => RAISED,
+            _ if code == LOCKED => "another session holds a lock",
+            _ => &format!("the server says: {}", self.message.trim_end_matches('.')),
         };
+        let mut sentence = format!("{why} (SQLSTATE {code})");
         for (what, name) in &self.about {
             sentence.push_str(&format!(", {what} {name:?}"));
         }
         // Give no advice for an error that a function or trigger raised: only its author knows the fix.
         if let Some(advice) = advice(code).filter(|_| !self.message.is_empty() || code.starts_with("22")) {
-            sentence.push_str(": ");
-            sentence.push_str(advice);
+            sentence.push_str(&format!("; {advice}"));
         }
         sentence
     }
 }
 
 /// Returns the fault of the SQLSTATE `code`, which says how to react.
-pub fn fault_of(code: &str) -> Fault {
+fn fault_of(code: &str) -> Fault {
     match code {
         // driftless sent invalid SQL, or used a transaction that had already failed.
         "42601" | "25P02" => Fault::Bug,
         "XX001" | "XX002" => Fault::Corrupt,
         // A slot in use, and a lock timeout.
         "55006" | "55P03" => Fault::Transient,
-        // 57P04: the database was dropped during the session. 08P01: the peer does not speak the whole protocol, like a
-        // pooler that has no server at the moment. The others: a right or an object is missing, or the server is not
+        // 57P04: the database was dropped during the session. 08P01: a protocol violation, which a connection pooler
+        // reports if it has no server. The others: a privilege or an object is missing, or the server is not
         // configured yet.
         "57P04" | "08P01" | "42501" | "42P01" | "42704" | "55000" => Fault::Refused,
         _ => match code.get(..2) {
@@ -142,22 +143,22 @@ pub fn fault_of(code: &str) -> Fault {
 fn advice(code: &str) -> Option<&'static str> {
     Some(match code {
         "22P05" => {
-            "the encoding lacks a character of the row: create the database with `encoding 'UTF8' template template0`"
+            "the database cannot encode a character of the row; recreate it with `encoding 'UTF8' template template0`"
         }
-        "23502" => "the source allows NULL there: run `alter table … alter column … drop not null` at the destination",
+        "23502" => "the source allows NULL there; run `alter table … alter column … drop not null` at the destination",
         "28P01" => "check the user and the password in the connection string",
         "28000" => "check the user in the connection string, the client certificate, and pg_hba.conf at the server",
         "3D000" => "check the database in the connection string, or create it",
         "42501" => "grant the missing privilege; `driftless check` says how",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
-        "53100" => "free space on the server's disk",
+        "53100" => "free up space on the server's disk",
         "08P01" => "connect to the server itself and not through a connection pooler",
         "25006" => "this server is read-only; name the primary, or add target_session_attrs=read-write",
         _ => return None,
     })
 }
 
-/// Translates an error of the driver. `attempt` says what driftless was doing.
+/// Translates an error of the driver. `attempt` says what failed, such as "read the catalog".
 pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     if let Some(db) = error.as_db_error() {
         return ServerError::from_driver(db).during(attempt);
@@ -170,26 +171,24 @@ pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display)
         | "timeout waiting for server" => {
             match std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>()) {
                 Some(io) => lost(io, attempt),
-                None => Error::transient(format!("{attempt}: the connection is lost")),
+                None => Error::transient(format!("cannot {attempt}: the connection is lost")),
             }
         }
         "unexpected message from server" | "error parsing response from server" => {
-            Error::transient(format!("{attempt}: the server's answer violates the protocol"))
+            Error::transient(format!("cannot {attempt}: the server's answer violates the protocol"))
         }
         "authentication error" => Error::config(format!(
-            "{attempt}: the authentication exchange failed: the server asks for a method that driftless does not \
-             know, cannot meet channel_binding=require, or could not prove that it knows the password"
+            "cannot {attempt}: the authentication exchange failed: the server either asks for an unknown login \
+             method, does not support channel_binding=require, or could not prove that it knows the password"
         )),
-        "invalid configuration" => Error::config(format!(
-            "{attempt}: the server asks for a password; put it into PGPASSWORD, a passfile or the connection string"
-        )),
-        words if words.starts_with("error deserializing") => Error::corrupt(format!("{attempt}: {words}")),
-        words => Error::bug(format!("{attempt}: the driver reports: {words}")),
+        "invalid configuration" => Error::config(format!("cannot {attempt}: {NO_PASSWORD}")),
+        words if words.starts_with("error deserializing") => Error::corrupt(format!("cannot {attempt}: {words}")),
+        words => Error::bug(format!("cannot {attempt}: the driver reports: {words}")),
     }
 }
 
-/// Like [`translate`], for a statement that writes rows. A trigger or function can put values of the row into an error
-/// with any SQLSTATE. So the message of such an error is dropped.
+/// Translates the driver's error for a statement that writes rows. Unlike [`translate`], drops the message of every
+/// error that a trigger or function raised. Such a message can hold values of the row, whatever its SQLSTATE is.
 pub fn translate_of_rows(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     match error.as_db_error() {
         // PostgreSQL adds a context to the errors of triggers and functions.
@@ -202,7 +201,7 @@ pub fn translate_of_rows(error: &tokio_postgres::Error, attempt: impl std::fmt::
 
 /// Translates an error of the socket: the connection is lost.
 pub fn lost(error: &io::Error, attempt: impl std::fmt::Display) -> Error {
-    Error::transient(format!("{attempt}: the connection is lost: {error}"))
+    Error::transient(format!("cannot {attempt}: the connection is lost: {error}"))
 }
 
 #[cfg(test)]

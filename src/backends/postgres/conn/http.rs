@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 /// LIMIT: bytes in a response. A token has only a few KiB.
 const ANSWER_MAX: usize = 256 << 10;
 
-/// An HTTP request. It is never shown or logged.
+/// An HTTP request. It may hold secrets, so driftless never shows or logs it.
 pub struct Request {
     secure: bool,
     host: String,
@@ -34,8 +34,7 @@ pub struct Request {
 impl Request {
     /// Creates a GET request for `url` (`http://host:port/path`), with `more` appended to the path.
     pub fn get(url: &str, more: &str) -> Result<Self> {
-        let broken =
-            || Error::config("fetch an access token: the URL of a metadata server is not http://… or https://…");
+        let broken = || Error::config("cannot fetch an access token: the token server has no valid HTTP or HTTPS URL");
         let (secure, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (_, Some(rest)) => (false, rest),
@@ -49,10 +48,9 @@ impl Request {
         let path = format!("{path}{more}");
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
         if host.is_empty() {
-            Err(broken())
-        } else {
-            Ok(Self { secure, host: host.into(), port, path, headers: Vec::new(), body: None })
+            return Err(broken());
         }
+        Ok(Self { secure, host: host.into(), port, path, headers: Vec::new(), body: None })
     }
 
     /// Creates a POST request with a form, for `url` with `more` appended to the path. The form may hold secrets, so
@@ -60,10 +58,11 @@ impl Request {
     pub fn post(url: &str, more: &str, form: String) -> Result<Self> {
         let request = Self::get(url, more)?;
         if !request.secure {
-            return Err(Error::config("fetch an access token: driftless sends a secret only to an https:// URL"));
+            return Err(Error::config(
+                "cannot fetch an access token: driftless sends a secret only to an https:// URL",
+            ));
         }
-        let form_type = "application/x-www-form-urlencoded";
-        Ok(Self { body: Some(form), ..request }.with_header("Content-Type", form_type))
+        Ok(Self { body: Some(form), ..request }.with_header("Content-Type", "application/x-www-form-urlencoded"))
     }
 
     /// Adds a header to the request.
@@ -88,7 +87,7 @@ impl Request {
 /// Sends a request. Returns the status and the body of the answer.
 pub async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     let unreachable = |error: std::io::Error| {
-        Error::transient(format!("{attempt}: {}:{} cannot be reached: {error}", request.host, request.port))
+        Error::transient(format!("cannot {attempt}: {}:{} is unreachable: {error}", request.host, request.port))
     };
     let stream = TcpStream::connect((request.host.as_str(), request.port)).await.map_err(unreachable)?;
     if !request.secure {
@@ -97,10 +96,10 @@ pub async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(BuilderVerifierExt::with_platform_verifier)
-        .map_err(|error| Error::config(format!("{attempt}: load the system's root certificates")).because(error))?
+        .map_err(|error| Error::config("cannot load the system's root certificates").because(error))?
         .with_no_client_auth();
     let name = ServerName::try_from(request.host.clone())
-        .map_err(|_| Error::config(format!("{attempt}: {} is not a host name", request.host)))?;
+        .map_err(|_| Error::config(format!("cannot {attempt}: {} is not a host name", request.host)))?;
     let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(unreachable)?;
     send_over(stream, request, attempt).await
 }
@@ -109,7 +108,7 @@ async fn send_over<S>(stream: S, request: &Request, attempt: &str) -> Result<(u1
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let broken = |_: hyper::Error| Error::transient(format!("{attempt}: the HTTP exchange was interrupted"));
+    let broken = |_: hyper::Error| Error::transient(format!("cannot {attempt}: the HTTP exchange was interrupted"));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     let method = if request.body.is_some() { "POST" } else { "GET" };
     let mut wire = hyper::Request::builder().method(method).uri(&request.path).header("Host", &request.host);
@@ -117,13 +116,13 @@ where
         wire = wire.header(name, value);
     }
     let body = Full::new(Bytes::from(request.body.clone().unwrap_or_default()));
-    let wire =
-        wire.body(body).map_err(|_| Error::config(format!("{attempt}: a header or the path is not valid in HTTP")))?;
+    let wire = wire.body(body).map_err(|_| Error::config(format!("cannot {attempt}: invalid HTTP header or path")))?;
     let exchange = async {
         let answer = sender.send_request(wire).await.map_err(broken)?;
         let status = answer.status().as_u16();
         let body = Limited::new(answer.into_body(), ANSWER_MAX).collect().await;
-        let body = body.map_err(|_| Error::transient(format!("{attempt}: the answer is incomplete or too long")))?;
+        let body =
+            body.map_err(|_| Error::transient(format!("cannot {attempt}: the answer is cut off or too long")))?;
         Ok((status, body.to_bytes()))
     };
     // Both futures run in this task: the connection moves the bytes while the exchange waits for them.

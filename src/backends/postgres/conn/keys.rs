@@ -10,8 +10,8 @@ pub enum Rule {
     Setting,
     /// The key tunes a feature that driftless does not have.
     Ignored,
-    /// driftless accepts only these values; other values need features that it lacks.
-    Must(&'static [&'static str]),
+    /// The key may have only these values. Other values need features that driftless lacks.
+    OnlyValues(&'static [&'static str]),
     /// driftless does not support the key. The text says what to do instead.
     Refused(&'static str),
     /// Neither libpq nor pgx has such a key.
@@ -105,12 +105,12 @@ pub fn rule(key: &str) -> Rule {
         | "tty"
         | "servicefile"
         | "sslkeylogfile" => Rule::Ignored,
-        "client_encoding" => Rule::Must(&["UTF8", "utf8", "UTF-8", "utf-8", "auto"]),
-        "replication" => Rule::Must(&["false", "off", "no", "0"]),
-        "gssencmode" => Rule::Must(&["disable", "prefer"]),
-        "requiressl" => Rule::Must(&["0"]),
-        "min_protocol_version" => Rule::Must(&["3.0"]),
-        "max_protocol_version" => Rule::Must(&["3.0", "3.2", "latest"]),
+        "client_encoding" => Rule::OnlyValues(&["UTF8", "utf8", "UTF-8", "utf-8", "auto"]),
+        "replication" => Rule::OnlyValues(&["false", "off", "no", "0"]),
+        "gssencmode" => Rule::OnlyValues(&["disable", "prefer"]),
+        "requiressl" => Rule::OnlyValues(&["0"]),
+        "min_protocol_version" => Rule::OnlyValues(&["3.0"]),
+        "max_protocol_version" => Rule::OnlyValues(&["3.0", "3.2", "latest"]),
         _ => refusal(key).map_or(Rule::Unknown, Rule::Refused),
     }
 }
@@ -123,7 +123,7 @@ fn refusal(key: &str) -> Option<&'static str> {
         "sslinline" => "set sslrootcert, sslcert and sslkey to files",
         "requirepeer" => "use a TCP connection with sslmode=verify-full",
         "require_auth" => "use channel_binding=require, or sslmode=verify-full",
-        "scram_client_key" | "scram_server_key" => "give the password itself",
+        "scram_client_key" | "scram_server_key" => "use the password instead of SCRAM keys",
         "oauth_issuer" | "oauth_client_id" | "oauth_client_secret" | "oauth_scope" => {
             "use a password or a client certificate"
         }

@@ -1,9 +1,9 @@
 //! Logs in to a server, either through the driver or by speaking the wire protocol directly.
 //!
-//! Both ways get an open stream, encrypted or not. driftless tells the driver that the stream is already encrypted, so
-//! that the driver takes the channel binding from it.
+//! In both cases the login starts on an open stream, which may or may not be encrypted. driftless tells the driver that
+//! the stream is already encrypted, so that the driver takes the channel binding from it.
 
-use std::future::{Future, Ready, ready};
+use std::future::{Ready, ready};
 use std::io;
 
 use tokio_postgres::config::{self, SslNegotiation};
@@ -37,7 +37,7 @@ pub trait Login: Sync {
     /// The type of the authenticated connection.
     type Conn: Send;
 
-    /// Sends the start-up message and continues until the server is ready.
+    /// Sends the start-up message and logs in. Returns when the server is ready for a query.
     fn login(
         &self,
         stream: Stream,
@@ -58,8 +58,8 @@ fn refused(error: Error) -> Failure {
     }
 }
 
-fn role_of(first: Option<&str>, second: Option<&str>) -> Role {
-    Role { read_only: first == Some("on"), standby: second == Some("true") }
+fn role_of(read_only: Option<&str>, standby: Option<&str>) -> Role {
+    Role { read_only: read_only == Some("on"), standby: standby == Some("true") }
 }
 
 /// Logs in through the driver. Returns the driver's client, and the [`Session::text_settings`] for this server.
@@ -96,7 +96,7 @@ impl Login for DriverLogin {
         tokio::spawn(async move {
             // The client's owner sees only that the connection has closed. So log the server's last error.
             if let Err(error) = connection.await {
-                let error = errors::translate(&error, "keep a session with PostgreSQL");
+                let error = errors::translate(&error, "keep a PostgreSQL session open");
                 tracing::debug!(%error, "a PostgreSQL session ended");
             }
         });
@@ -109,7 +109,7 @@ impl Login for DriverLogin {
             SimpleQueryMessage::Row(row) => Some(role_of(row.get(0), row.get(1))),
             _ => None,
         });
-        row.ok_or_else(|| Error::transient(format!("{ASK_ROLE}: no answer")))
+        row.ok_or_else(|| Error::transient(format!("cannot {ASK_ROLE}: no answer")))
     }
 }
 

@@ -15,7 +15,6 @@ mod keys;
 mod login;
 mod passfile;
 mod replication;
-mod secret;
 mod service;
 mod session;
 mod spare;

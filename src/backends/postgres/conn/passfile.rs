@@ -7,24 +7,14 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::backends::postgres::conn::secret::Secret;
+use crate::yaml::Secret;
 
 /// LIMIT: bytes in a password file. Real files have a few KiB.
 const SIZE_MAX: u64 = 1 << 20;
 
-/// The connection that needs a password. A line of the file must match all these values.
-#[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
-    /// The host as in the connection string; `localhost` for the default socket directory.
-    pub host: &'a str,
-    pub port: u16,
-    pub dbname: &'a str,
-    pub user: &'a str,
-}
-
-/// Returns the password of the first line of the file `path` that matches `wanted`. `None` if the file does not exist
-/// or others may read it. Reads a small file, so it blocks briefly.
-pub fn look_up(path: &Path, wanted: Wanted<'_>) -> Option<Secret> {
+/// Returns the password from the first line of the file `path` that matches `connection`: host, port, database and
+/// user. `None` if the file does not exist or other users may read it. Reads a small file, so it blocks briefly.
+pub fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
     let meta = std::fs::metadata(path).ok()?;
     let refusal = if !meta.is_file() {
         Some("it is not a plain file")
@@ -36,33 +26,31 @@ pub fn look_up(path: &Path, wanted: Wanted<'_>) -> Option<Secret> {
         None
     };
     if let Some(why) = refusal {
-        tracing::warn!(path = %path.display(), why, "the password file is not used");
+        tracing::warn!(path = %path.display(), why, "ignoring the password file");
         return None;
     }
-    find(&std::fs::read_to_string(path).ok()?, wanted)
+    find(&std::fs::read_to_string(path).ok()?, connection)
 }
 
-/// Returns the password of the first line of `text` that matches `wanted`.
-pub fn find(text: &str, wanted: Wanted<'_>) -> Option<Secret> {
-    let port = wanted.port.to_string();
+fn find(text: &str, connection: [&str; 4]) -> Option<Secret> {
     text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let mut rest = line.strip_suffix('\r').unwrap_or(line);
-        for value in [wanted.host, &port, wanted.dbname, wanted.user] {
-            let (field, after) = cut(rest)?;
+        for value in connection {
+            let (field, after) = split_field(rest)?;
             if field != "*" && unescape(field) != value {
                 return None;
             }
             rest = after;
         }
         // As in libpq, the password ends at the next colon or at the end of the line.
-        let password = unescape(cut(rest).map_or(rest, |(field, _)| field));
-        (!password.is_empty()).then(|| Secret::new(password))
+        let password = unescape(split_field(rest).map_or(rest, |(field, _)| field));
+        (!password.is_empty()).then(|| Secret::new(password, None))
     })
 }
 
 /// Splits `line` at the next colon without a backslash before it. Returns the field before the colon, and the text
 /// after it.
-fn cut(line: &str) -> Option<(&str, &str)> {
+fn split_field(line: &str) -> Option<(&str, &str)> {
     let mut escaped = false;
     for (at, c) in line.char_indices() {
         match c {
@@ -92,7 +80,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const WANTED: Wanted<'static> = Wanted { host: "db-1", port: 5432, dbname: "teleport", user: "u" };
+    const CONNECTION: [&str; 4] = ["db-1", "5432", "teleport", "u"];
 
     #[test]
     fn the_first_line_that_matches_wins() {
@@ -109,14 +97,14 @@ mod tests {
             ("db-1:5432:teleport:u:one\r\n", Some("one")),
             ("", None),
         ] {
-            assert_eq!(find(text, WANTED).as_ref().map(Secret::reveal), expected, "{text}");
+            assert_eq!(find(text, CONNECTION).as_ref().map(Secret::reveal), expected, "{text}");
         }
     }
 
     #[test]
     fn an_escaped_field_matches_its_plain_form() {
-        let wanted = Wanted { host: "::1", ..WANTED };
-        assert_eq!(find(r"\:\:1:*:*:*:one", wanted).unwrap().reveal(), "one");
+        let connection = ["::1", "5432", "teleport", "u"];
+        assert_eq!(find(r"\:\:1:*:*:*:one", connection).unwrap().reveal(), "one");
     }
 
     #[test]
@@ -126,17 +114,17 @@ mod tests {
         let path = dir.path().join("pgpass");
         std::fs::write(&path, "*:*:*:*:one").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert_eq!(look_up(&path, WANTED), None);
+        assert_eq!(look_up(&path, CONNECTION), None);
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        assert_eq!(look_up(&path, WANTED).unwrap().reveal(), "one");
-        assert_eq!(look_up(dir.path(), WANTED), None);
-        assert_eq!(look_up(&dir.path().join("none"), WANTED), None);
+        assert_eq!(look_up(&path, CONNECTION).unwrap().reveal(), "one");
+        assert_eq!(look_up(dir.path(), CONNECTION), None);
+        assert_eq!(look_up(&dir.path().join("none"), CONNECTION), None);
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_does_not_panic(text in "[*:\\\\#a\n\r é]{0,60}") {
-            drop(find(&text, WANTED));
+            drop(find(&text, CONNECTION));
         }
     }
 }

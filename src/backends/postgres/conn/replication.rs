@@ -7,6 +7,7 @@
 //! session, the connection is useless.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::BytesMut;
 use fallible_iterator::FallibleIterator;
@@ -22,7 +23,7 @@ use crate::error::{Error, Result};
 /// is not a PostgreSQL server.
 const MESSAGE_MAX: i32 = 64 << 20;
 
-/// A row of an answer; `None` is NULL.
+/// A row of a query result, with each value as text; `None` is NULL.
 pub type TextRow = Vec<Option<String>>;
 
 /// Why a command failed.
@@ -30,12 +31,12 @@ pub type TextRow = Vec<Option<String>>;
 pub enum QueryError {
     /// The server refused the command. The connection can be reused, unless the error is [`ServerError::fatal`].
     Server(ServerError),
-    /// The connection failed and is useless.
+    /// The connection failed and cannot be used again.
     Lost(Error),
 }
 
 impl QueryError {
-    /// Returns the error for the user. `attempt` says what driftless was doing.
+    /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(self, attempt: impl std::fmt::Display) -> Error {
         match self {
             Self::Server(error) => error.during(attempt),
@@ -60,15 +61,15 @@ impl From<Error> for QueryError {
 
 /// A connection on which driftless speaks the wire protocol directly, without the driver.
 pub struct ReplicationConn {
-    /// The stream. [`ReplicationConn::send`] flushes every write.
+    /// The socket, with or without TLS. [`ReplicationConn::send`] flushes it after every write.
     pub stream: Stream,
     /// Bytes that were read from the stream and not used yet.
     pub buf: BytesMut,
-    /// `server_version_num`: 150020 is 15.20.
+    /// The server's version as one number, as in `server_version_num`: 150020 means 15.20.
     pub server_version: u32,
     /// The parameters that the server has reported.
     pub parameters: BTreeMap<String, String>,
-    /// The server process of this connection, as the server reports it.
+    /// The id of the server process for this connection, as reported at login.
     pub backend_pid: i32,
 }
 
@@ -115,7 +116,7 @@ impl ReplicationConn {
                 None => {
                     let read = self.stream.read_buf(&mut self.buf).await;
                     if read.map_err(|error| lost(&error, "read from PostgreSQL"))? == 0 {
-                        return Err(Error::transient("read from PostgreSQL: the server closed the connection"));
+                        return Err(Error::transient("cannot read from PostgreSQL: the server closed the connection"));
                     }
                 }
             }
@@ -125,8 +126,7 @@ impl ReplicationConn {
     /// Runs one command, or several SQL statements, and returns all rows. Use it only for small answers.
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<TextRow>, QueryError> {
         let mut message = BytesMut::new();
-        frontend::query(sql, &mut message)
-            .map_err(|_| Error::bug("send a command to PostgreSQL: it holds a zero byte"))?;
+        frontend::query(sql, &mut message).map_err(|_| Error::bug("the command holds a zero byte"))?;
         self.send(&message).await?;
         let (mut rows, mut refused) = (Vec::new(), None);
         loop {
@@ -149,22 +149,13 @@ impl ReplicationConn {
 }
 
 fn text_row(body: &DataRowBody) -> Result<TextRow> {
-    let mut ranges = body.ranges();
-    let mut row = TextRow::new();
-    while let Some(range) = ranges.next().map_err(|_| protocol_violation())? {
-        row.push(match range {
-            Some(range) => {
-                let bytes = body.buffer().get(range).ok_or_else(protocol_violation)?;
-                Some(String::from_utf8(bytes.to_vec()).map_err(|_| protocol_violation())?)
-            }
-            None => None,
-        });
-    }
-    Ok(row)
+    let ranges: Vec<_> = body.ranges().collect().map_err(|_| protocol_violation())?;
+    let text = |range: Range<usize>| String::from_utf8(body.buffer().get(range)?.to_vec()).ok();
+    ranges.into_iter().map(|range| range.map(|range| text(range).ok_or_else(protocol_violation)).transpose()).collect()
 }
 
 pub(super) fn protocol_violation() -> Error {
-    Error::transient("read from PostgreSQL: the server's answer violates the protocol")
+    Error::transient("cannot read from PostgreSQL: the server's answer violates the protocol")
 }
 
 /// Converts `server_version` to a number, as in `server_version_num`. Versions before 10, which are not supported, give

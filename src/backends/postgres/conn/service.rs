@@ -5,8 +5,8 @@
 
 use std::path::PathBuf;
 
-use crate::backends::postgres::conn::text::Pairs;
-use crate::error::{Error, Result};
+use crate::backends::postgres::conn::text::{Pairs, wrong};
+use crate::error::Result;
 
 /// Returns the connection parameters of the service `name` in `pg_service.conf`. Reads files, so it blocks briefly.
 pub fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs> {
@@ -16,14 +16,12 @@ pub fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs
     let system = env("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
     let files = own.into_iter().chain([PathBuf::from(system).join("pg_service.conf")]);
     let found = files.filter_map(|path| std::fs::read_to_string(path).ok()).find_map(|text| find(&text, name));
-    found.ok_or_else(|| {
-        Error::config(format!("read the PostgreSQL connection string: no pg_service.conf defines the service {name:?}"))
-    })
+    found.ok_or_else(|| wrong(&format!("no pg_service.conf defines the service {name:?}")))
 }
 
 /// Returns the parameters in section `name` of `text`, the contents of a service file. `None` if it has no such
 /// section.
-pub fn find(text: &str, name: &str) -> Option<Pairs> {
+fn find(text: &str, name: &str) -> Option<Pairs> {
     let mut found = None;
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {

@@ -19,9 +19,9 @@ pub struct Session {
     pub statement: Option<Duration>,
     /// Longest time to wait for a lock.
     pub lock: Option<Duration>,
-    /// Longest time that a transaction may be idle. A suspended process can hold locks for that long.
+    /// Longest time that a transaction may be idle. This limits how long a suspended process holds its locks.
     pub idle_in_transaction: Option<Duration>,
-    /// Whether transactions are read-only unless they say otherwise.
+    /// Whether transactions are read-only by default.
     pub read_only: bool,
 }
 
@@ -41,8 +41,8 @@ impl Session {
         Self { statement: None, lock: Some(Duration::from_secs(60)), idle_in_transaction: None, read_only: true };
 
     /// Settings for writing changes.
-    // LIMIT: a process that is suspended in a transaction holds its row locks until the idle timeout. A process that
-    // takes over the lane ends the session sooner. The writer raises the timeout to five minutes.
+    // LIMIT: a process that is suspended in a transaction holds its row locks until the idle timeout. If another
+    // process takes over the lane, it ends that session sooner. The writer raises the timeout to five minutes.
     pub const WRITE: Self = Self {
         statement: None,
         lock: Some(Duration::from_secs(60)),

@@ -14,13 +14,14 @@ use crate::error::Result;
 /// LIMIT: how long after its login a session may be reused.
 const LIFE: Duration = Duration::from_secs(2);
 
-/// Holds a session while it is idle. A timer task has the only strong reference, so the session closes on expiry.
+/// Holds a session while it is idle. A timer task has the only strong reference to the slot, and drops it after
+/// [`LIFE`], which closes the session.
 type Slot<T> = Mutex<Option<T>>;
 
 /// Caches the most recently opened session for [`LIFE`].
 pub struct Spare<T>(Mutex<Weak<Slot<T>>>);
 
-/// A session in use. It is closed when dropped, because it may still be in a query or a transaction.
+/// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
 pub struct Borrowed<T> {
     session: T,
     slot: Weak<Slot<T>>,
@@ -33,7 +34,8 @@ impl<T> Default for Spare<T> {
 }
 
 impl<T: Send + 'static> Spare<T> {
-    /// Returns the cached session if it is idle, or else awaits `open`. `client` returns a session's connection.
+    /// Returns the cached session if it is idle and still open; otherwise awaits `open` for a new one. `client` gives
+    /// access to a session's driver client, to check whether the connection has closed.
     pub async fn borrow(
         &self,
         open: impl Future<Output = Result<T>>,

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use crate::error::{Error, Result};
 
 /// LIMIT: bytes in a connection string, far more than any real one has. Prevents parsing a file that was named by
@@ -32,13 +34,11 @@ pub fn read(text: &str) -> Result<Pairs> {
 /// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Empty if it
 /// cannot be read.
 pub fn without_passwords(text: &str) -> String {
-    let hidden = |(key, value): (String, String)| {
-        let value = if key.ends_with("password") { "PASSWORD".to_owned() } else { value };
-        (key, value)
+    let pair = |(key, value): (String, String)| {
+        let value = if key.ends_with("password") { "PASSWORD" } else { value.as_str() };
+        format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
     };
-    let shown = read(text).unwrap_or_default().into_iter().map(hidden);
-    let quoted = |value: &str| value.replace('\\', r"\\").replace('\'', r"\'");
-    shown.map(|(key, value)| format!("{key}='{}'", quoted(&value))).collect::<Vec<_>>().join(" ")
+    read(text).unwrap_or_default().into_iter().map(pair).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the connection string as a URL without any password; `None` if it cannot be read.
@@ -58,19 +58,18 @@ pub fn url_without_passwords(text: &str) -> Option<String> {
     Some(format!("postgresql://{user}{server}/{database}{mark}{}", query.join("&")))
 }
 
-fn encode(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+/// Percent-encodes a value for a URL or a form.
+pub(super) fn encode(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// Advice for a user name or a password that contains a character with a meaning in URLs.
 const ENCODE: &str = "a user name or a password in the URL holds a special character: write `/` as %2F, `?` as %3F, \
                       `#` as %23, `@` as %40 and `%` as %25";
 
-fn wrong(why: &str) -> Error {
-    Error::config(format!("read the PostgreSQL connection string: {why}"))
+pub(super) fn wrong(why: &str) -> Error {
+    Error::config(format!("cannot read the PostgreSQL connection string: {why}"))
 }
 
 /// Returns `key` as an error message may show it. A word that cannot be a key is hidden, because it may be part of a
@@ -111,9 +110,10 @@ fn read_url(rest: &str) -> Result<Pairs> {
     Ok(pairs)
 }
 
-/// Whether an unescaped `/` or `?` in a user name or password ended the authority too early. The `@` before the host is
-/// then in `tail`. But a database name or parameter may contain `@` too. So this also requires an invalid port in
-/// `authority`, or something like a host after the `@`.
+/// Whether a URL's user name or password contains an unescaped `/` or `?`. That character ends `authority`
+/// (`user:password@host:port`) too early, so the `@` lands in `tail`, the rest of the URL. But a database name or
+/// parameter may contain `@` too. So the function looks for a second sign: an invalid port in `authority`, or text that
+/// looks like a host after the `@`.
 fn is_cut_within_password(authority: &str, tail: &str) -> bool {
     let Some((before, after)) = tail.split_once('@').filter(|_| !authority.contains('@')) else { return false };
     let is_port = |one: &str| {
@@ -171,9 +171,7 @@ fn decode(text: &str) -> Result<String> {
         }
         let mut digit = || bytes.next().and_then(|b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
         let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err(wrong(
-                "a `%` in the URL is not followed by two hexadecimal digits; write a literal `%` as %25",
-            ));
+            return Err(wrong("a `%` in the URL lacks its two hexadecimal digits; write a literal `%` as %25"));
         };
         match high << 4 | low {
             0 => return Err(wrong("it contains %00")),

@@ -1,9 +1,9 @@
 //! Does the TLS handshake, for every `sslmode`.
 //!
 //! It follows libpq, "SSL Support", on rustls with aws-lc-rs. Invariants: `verify-ca` checks the chain, `verify-full`
-//! also the name. Weaker modes check the chain if there is a file of roots, as libpq does. A peer always proves that it
-//! holds the key of its certificate, otherwise the channel binding of SCRAM would prove nothing. `dial` decides whether
-//! to try an encrypted connection at all.
+//! also the name. Weaker modes check the chain if there is a file of root certificates, as libpq does. In every mode
+//! the server must prove that it has its certificate's private key, because SCRAM's channel binding relies on that.
+//! `dial` decides whether to try an encrypted connection at all.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,13 +43,13 @@ impl TlsSetup {
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
-            .map_err(|error| Error::config("set up TLS for PostgreSQL").because(error))?
+            .map_err(|error| Error::config("cannot set up TLS for PostgreSQL").because(error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier(options, &provider)?));
         let mut config = match client_certificate(options)? {
-            Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(|error| {
-                Error::config("set up TLS for PostgreSQL: sslcert and sslkey do not match").because(error)
-            })?,
+            Some((chain, key)) => builder
+                .with_client_auth_cert(chain, key)
+                .map_err(|error| misconfigured("sslcert and sslkey do not match").because(error))?,
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![ALPN.to_vec()];
@@ -58,19 +58,19 @@ impl TlsSetup {
     }
 
     /// Returns the error text for a server without TLS.
-    pub fn missing(&self) -> &'static str {
+    pub fn no_tls_reason(&self) -> &'static str {
         if self.is_mode_explicit {
             "the server has no TLS (ssl = off), but sslmode requires it"
         } else {
-            "the server has no TLS (ssl = off), and driftless verifies every server on another machine: turn TLS on \
-             there, or set sslmode= deliberately (sslmode=disable sends everything in clear text)"
+            "the server has no TLS (ssl = off), and driftless verifies every server on another machine: turn on TLS \
+             at the server, or set sslmode explicitly (sslmode=disable sends everything in clear text)"
         }
     }
 
     /// Does the TLS handshake with the server `host` over `stream`.
     pub async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            Error::config(format!("connect to PostgreSQL at {host}: this is not a valid TLS server name"))
+            Error::config(format!("cannot connect to PostgreSQL at {host}: this is not a valid TLS server name"))
         })?;
         let connected = TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await;
         let stream = connected.map_err(|error| refused(host, error, self.is_mode_explicit))?;
@@ -79,25 +79,29 @@ impl TlsSetup {
         Ok(Tls { stream, end_point })
     }
 
-    /// Whether the server agreed in the handshake to speak PostgreSQL. `sslnegotiation=direct` requires that.
-    pub fn spoke_postgresql(tls: &Tls) -> bool {
+    /// Whether the server chose PostgreSQL's protocol in the handshake (ALPN), as `sslnegotiation=direct` requires.
+    pub fn agreed_on_protocol(tls: &Tls) -> bool {
         tls.stream.get_ref().1.alpn_protocol() == Some(ALPN)
     }
+}
+
+fn misconfigured(why: &str) -> Error {
+    Error::config(format!("cannot set up TLS for PostgreSQL: {why}"))
 }
 
 fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
     let attempt = format!("connect to PostgreSQL at {host} with TLS");
     let Some(tls) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
-        return Error::transient(format!("{attempt}: the handshake was interrupted: {error}"));
+        return Error::transient(format!("cannot {attempt}: the handshake was interrupted: {error}"));
     };
     let why = match tls {
         rustls::Error::InvalidCertificate(why) => why,
         rustls::Error::AlertReceived(_) => {
             return Error::config(format!(
-                "{attempt}: the server refused the handshake ({tls}); check sslcert, sslkey and the TLS versions"
+                "cannot {attempt}: the server refused the handshake ({tls}); check sslcert, sslkey and the TLS versions"
             ));
         }
-        _ => return Error::config(format!("{attempt}: the handshake failed: {tls}")),
+        _ => return Error::config(format!("cannot {attempt}: the handshake failed: {tls}")),
     };
     let advice = match why {
         rustls::CertificateError::UnknownIssuer if is_mode_explicit => "set sslrootcert to its root certificate",
@@ -105,14 +109,14 @@ fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
             "set sslrootcert to its root certificate; without sslmode= driftless verifies servers on other machines"
         }
         rustls::CertificateError::NotValidForName | rustls::CertificateError::NotValidForNameContext { .. } => {
-            "connect by a name in its subjectAltName (a common name alone does not count), or use sslmode=verify-ca"
+            "use a host name from its subjectAltName (a common name does not count), or set sslmode=verify-ca"
         }
         rustls::CertificateError::Expired | rustls::CertificateError::ExpiredContext { .. } => {
             "renew it, or correct this machine's clock"
         }
         _ => "see the server's ssl_cert_file",
     };
-    Error::config(format!("{attempt}: the server's certificate is not trusted: {why}; {advice}"))
+    Error::config(format!("cannot {attempt}: the server's certificate is not trusted: {why}; {advice}"))
 }
 
 fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Verifier> {
@@ -122,20 +126,18 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
         Roots::File(path) => path,
         Roots::DefaultFile(Some(path)) if path.exists() => path,
         Roots::DefaultFile(_) if !verifying && options.crl.is_some() => {
-            return Err(Error::config("set up TLS for PostgreSQL: sslcrl has no effect without sslrootcert"));
+            return Err(misconfigured("sslcrl has no effect without sslrootcert"));
         }
         Roots::DefaultFile(_) if !verifying => return Ok(Verifier::unchecked(provider)),
         Roots::DefaultFile(_) | Roots::System if options.crl.is_some() => {
-            return Err(Error::config(
-                "set up TLS for PostgreSQL: sslcrl needs a file of root certificates; set sslrootcert to it",
-            ));
+            return Err(misconfigured("sslcrl needs a file of root certificates; set sslrootcert to that file"));
         }
         Roots::DefaultFile(_) | Roots::System => return Verifier::with_system_roots(check, "sslrootcert", provider),
     };
     let revoked = match &options.crl {
         Some(crl) => CertificateRevocationListDer::pem_file_iter(crl)
             .and_then(Iterator::collect)
-            .map_err(|error| Error::config(format!("read sslcrl {}", crl.display())).because(error))?,
+            .map_err(|error| Error::config(format!("cannot read sslcrl {}", crl.display())).because(error))?,
         None => Vec::new(),
     };
     let roots = certificates("sslrootcert", path)?;
@@ -144,7 +146,7 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
 
 fn certificates(key: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let file = format!("{key} {}", path.display());
-    let text = std::fs::read(path).map_err(|error| Error::config(format!("read {file}")).because(error))?;
+    let text = std::fs::read(path).map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
     tls::certificates(&file, &text)
 }
 
@@ -157,11 +159,11 @@ fn client_certificate(options: &TlsOptions) -> Result<Option<ClientCertificate>>
     }
     let chain = certificates("sslcert", path)?;
     let Some(key_path) = &options.key else {
-        return Err(Error::config("set up TLS for PostgreSQL: sslcert is given, but sslkey is not"));
+        return Err(misconfigured("sslcert is given, but sslkey is not"));
     };
     let key = PrivateKeyDer::from_pem_file(key_path).map_err(|error| {
         let advice = "it must hold an unencrypted private key in PEM (PKCS#8, PKCS#1 or SEC1)";
-        Error::config(format!("read sslkey {}: {advice}", key_path.display())).because(error)
+        Error::config(format!("cannot read sslkey {}: {advice}", key_path.display())).because(error)
     })?;
     warn_if_readable_by_others(key_path);
     Ok(Some((chain, key)))

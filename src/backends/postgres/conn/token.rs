@@ -1,22 +1,23 @@
-//! Fetches access tokens from a cloud. A token replaces the password.
+//! Fetches access tokens from Azure or Google Cloud. A token replaces the password.
 //!
 //! For Azure (Entra ID), driftless uses the first configured credential, as Microsoft's libraries do: an application
 //! secret, a federated token file, an App Service identity endpoint, the instance metadata service. For Google, it asks
 //! the machine's metadata server. A pure function builds the request; `http` sends it. Invariants: a token is fetched
 //! for each new connection and never stored. No message contains a request or a response.
 
-use std::fmt::Write as _;
-
 use serde::Deserialize;
 
 use crate::backends::postgres::conn::http;
-use crate::backends::postgres::conn::secret::Secret;
+use crate::backends::postgres::conn::text::encode;
 use crate::backends::postgres::options::AuthMode;
 use crate::error::{Error, Result};
+use crate::yaml::Secret;
 
 /// The resource for which Azure Database for PostgreSQL accepts tokens.
 const AZURE_RESOURCE: &str = "https://ossrdbms-aad.database.windows.net";
 const GOOGLE_SCOPE: &str = "https://www.googleapis.com/auth/sqlservice.login";
+const AZURE_ATTEMPT: &str = "fetch an Azure access token for PostgreSQL";
+const GOOGLE_ATTEMPT: &str = "fetch a Google Cloud access token for PostgreSQL";
 
 type Env<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
 
@@ -27,89 +28,66 @@ struct Answer {
 
 /// Fetches a new access token from the cloud that `mode` names.
 pub async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
-    let attempt = match mode {
-        AuthMode::Azure => "fetch an access token of Azure for PostgreSQL",
-        AuthMode::GcpCloudSql => "fetch an access token of Google Cloud for PostgreSQL",
-        AuthMode::Password => return Err(Error::bug("fetch an access token: auth_mode must name a cloud")),
+    let env = |name: &str| env(name).filter(|value| !value.is_empty());
+    let (attempt, request) = match mode {
+        AuthMode::Azure => (AZURE_ATTEMPT, azure(&env, &|path| std::fs::read_to_string(path).ok())?),
+        AuthMode::GcpCloudSql => (GOOGLE_ATTEMPT, google(&env)?),
+        AuthMode::Password => return Err(Error::bug("cannot fetch an access token: auth_mode must name a cloud")),
     };
-    let request =
-        if mode == AuthMode::Azure { azure(env, &|path| std::fs::read_to_string(path).ok()) } else { google(env) };
-    let (status, body) = http::send(&request?, attempt).await?;
+    let (status, body) = http::send(&request, attempt).await?;
     if status != 200 {
-        let error = format!("{attempt}: HTTP status {status}; check that this machine has a cloud identity");
+        let error = format!("cannot {attempt}: HTTP status {status}; check that this machine has a cloud identity");
         return Err(if status >= 500 || status == 429 { Error::transient(error) } else { Error::config(error) });
     }
     let answer: Answer = serde_json::from_slice(&body)
-        .map_err(|_| Error::transient(format!("{attempt}: the answer holds no access_token")))?;
-    Ok(Secret::new(answer.access_token))
+        .map_err(|_| Error::transient(format!("cannot {attempt}: the answer holds no access_token")))?;
+    Ok(Secret::new(answer.access_token, None))
 }
 
 fn google(env: Env<'_>) -> Result<http::Request> {
-    if non_empty_var(env, "GOOGLE_APPLICATION_CREDENTIALS").is_some() {
-        return Err(Error::config(
-            "fetch an access token of Google Cloud: key files (GOOGLE_APPLICATION_CREDENTIALS) are not read; run with a \
+    if env("GOOGLE_APPLICATION_CREDENTIALS").is_some() {
+        return Err(Error::config(format!(
+            "cannot {GOOGLE_ATTEMPT}: driftless does not read key files (GOOGLE_APPLICATION_CREDENTIALS); run with a \
              service account of the machine or the pod, or connect through the Cloud SQL Auth Proxy with \
-             --auto-iam-authn and leave auth_mode empty",
-        ));
+             --auto-iam-authn and leave auth_mode empty"
+        )));
     }
-    let host = non_empty_var(env, "GCE_METADATA_HOST").unwrap_or_else(|| "metadata.google.internal".into());
-    let scope = escaped(GOOGLE_SCOPE);
+    let host = env("GCE_METADATA_HOST").unwrap_or_else(|| "metadata.google.internal".into());
+    let scope = encode(GOOGLE_SCOPE);
     let path = format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
     Ok(http::Request::get(&format!("http://{host}"), &path)?.with_header("Metadata-Flavor", "Google"))
 }
 
 fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Request> {
-    let client = non_empty_var(env, "AZURE_CLIENT_ID");
-    if let (Some(tenant), Some(client)) = (non_empty_var(env, "AZURE_TENANT_ID"), &client) {
-        let proof = if let Some(secret) = non_empty_var(env, "AZURE_CLIENT_SECRET") {
-            Some(format!("client_secret={}", escaped(&secret)))
-        } else if let Some(file) = non_empty_var(env, "AZURE_FEDERATED_TOKEN_FILE") {
-            let token = read(&file).ok_or_else(|| {
-                Error::config(format!(
-                    "fetch an access token of Azure: AZURE_FEDERATED_TOKEN_FILE {file} cannot be read"
-                ))
-            })?;
-            let kind = escaped("urn:ietf:params:oauth:client-assertion-type:jwt-bearer");
-            Some(format!("client_assertion_type={kind}&client_assertion={}", escaped(token.trim())))
+    let client = env("AZURE_CLIENT_ID");
+    if let (Some(tenant), Some(client)) = (env("AZURE_TENANT_ID"), &client) {
+        let proof = if let Some(secret) = env("AZURE_CLIENT_SECRET") {
+            Some(format!("client_secret={}", encode(&secret)))
+        } else if let Some(file) = env("AZURE_FEDERATED_TOKEN_FILE") {
+            let token = read(&file)
+                .ok_or_else(|| Error::config(format!("cannot read {file}, which AZURE_FEDERATED_TOKEN_FILE names")))?;
+            let kind = encode("urn:ietf:params:oauth:client-assertion-type:jwt-bearer");
+            Some(format!("client_assertion_type={kind}&client_assertion={}", encode(token.trim())))
         } else {
             None
         };
         if let Some(proof) = proof {
-            let authority = non_empty_var(env, "AZURE_AUTHORITY_HOST")
-                .unwrap_or_else(|| "https://login.microsoftonline.com".into());
-            let scope = escaped(&format!("{AZURE_RESOURCE}/.default"));
-            let body = format!("grant_type=client_credentials&client_id={}&scope={scope}&{proof}", escaped(client));
-            let path = format!("/{}/oauth2/v2.0/token", escaped(&tenant));
+            let authority = env("AZURE_AUTHORITY_HOST").unwrap_or_else(|| "https://login.microsoftonline.com".into());
+            let scope = encode(&format!("{AZURE_RESOURCE}/.default"));
+            let body = format!("grant_type=client_credentials&client_id={}&scope={scope}&{proof}", encode(client));
+            let path = format!("/{}/oauth2/v2.0/token", encode(&tenant));
             return http::Request::post(authority.trim_end_matches('/'), &path, body);
         }
     }
-    let identity = client.map_or_else(String::new, |client| format!("&client_id={}", escaped(&client)));
-    let resource = escaped(AZURE_RESOURCE);
-    if let (Some(url), Some(header)) = (non_empty_var(env, "IDENTITY_ENDPOINT"), non_empty_var(env, "IDENTITY_HEADER"))
-    {
+    let identity = client.map_or_else(String::new, |client| format!("&client_id={}", encode(&client)));
+    let resource = encode(AZURE_RESOURCE);
+    if let (Some(url), Some(header)) = (env("IDENTITY_ENDPOINT"), env("IDENTITY_HEADER")) {
         let path = format!("?api-version=2019-08-01&resource={resource}{identity}");
         return Ok(http::Request::get(&url, &path)?.with_header("X-IDENTITY-HEADER", &header));
     }
-    let host =
-        non_empty_var(env, "AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
+    let host = env("AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
     let path = format!("/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}");
     Ok(http::Request::get(host.trim_end_matches('/'), &path)?.with_header("Metadata", "true"))
-}
-
-fn non_empty_var(env: Env<'_>, name: &str) -> Option<String> {
-    env(name).filter(|value| !value.is_empty())
-}
-
-/// Percent-encodes a value for a query or a form.
-fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => out.push(char::from(byte)),
-            _ => drop(write!(out, "%{byte:02X}")),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - driftless never alters a table that it did not create, except to add new columns of the source's table.
-//! - It creates tables only if all existing ones fit. Otherwise one error names all that do not fit.
+//! - driftless creates tables only if all existing tables match the source's. Otherwise one error names all tables that
+//!   differ.
 //! - `driftless.made_table` records each table that driftless created, and whether the table still lacks its keys. So
 //!   the next run finishes what an interrupted run began.
 
@@ -18,12 +19,12 @@ use crate::backends::postgres::sink::indexes;
 use crate::backends::postgres::sink::names;
 use crate::backends::postgres::writer::destination::Destination;
 use crate::backends::postgres::writer::locks;
-use crate::backends::postgres::writer::session::{Session, get};
+use crate::backends::postgres::writer::session::Session;
 use crate::backends::postgres::writer::target::Target;
 use crate::backends::postgres::writer::widen::{additions, renamed, unfilled, widen};
 use crate::backends::postgres::{audit, ddl};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Finding, Layout, Level, Table};
+use crate::model::{Finding, Layout, Table};
 
 /// Returns the names of the tables that have lost rows or values of the stream: see [`crate::sink::Sink::lost`].
 ///
@@ -56,29 +57,29 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
     }
     let session = Session::open(destination).await?;
     if destination.has_siblings {
-        // Each partition of a topic is a stream of its own, a *sibling*. Only one of them creates the tables. The lock
-        // ends with the session.
+        // Each partition of a topic is a stream of its own, a *sibling*. This lock ensures that only one sibling
+        // creates the tables. The lock ends with the session.
         let locked =
             session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
         locked.await.map_err(|error| translate(&error, "wait for the other partitions to create the tables"))?;
     }
-    // Siblings end their first copies at different times. So create keys and indexes now, not after the load.
+    // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     let load = load && !destination.has_siblings;
     let mut survey = Survey::default();
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        survey.look(&session, destination, &Shape::of(table)?, load, Mode::AddColumns).await?;
+        survey.check_table(&session, destination, &Shape::of(table)?, load, Mode::AddColumns).await?;
     }
-    // A load builds keys and indexes at its end, so find out now what the server would refuse. Without a load, `make`
-    // builds them together with the table.
+    // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
+    // refuse them. Without `load`, `create_table` builds them at once.
     if load {
-        survey.refused.extend(dry_run(&session, &survey.missing).await?);
+        survey.findings.extend(dry_run(&session, &survey.missing).await?);
     }
-    if !survey.refused.is_empty() {
-        return Err(Error::config(format!("prepare the destination: {}", join_findings(&survey.refused))));
+    if !survey.findings.is_empty() {
+        return Err(Error::config(format!("cannot prepare the destination: {}", join_findings(&survey.findings))));
     }
     let is_any_missing = !survey.missing.is_empty();
     for shape in parents_first(survey.missing) {
-        make(&session, &shape, load).await?;
+        create_table(&session, &shape, load).await?;
         destination.record_fit(&shape);
     }
     if is_any_missing {
@@ -86,13 +87,14 @@ pub async fn prepare(destination: &Destination, tables: &[Arc<Table>], load: boo
     }
     // A PostgreSQL source needs no such step: its table `audit_version` is copied like any other.
     if destination.is_audit && matches!(tables, [table] if table.name == audit::EVENTS) {
-        audit_version(&session).await?;
+        create_audit_version(&session).await?;
     }
     Ok(())
 }
 
-/// Creates the table `audit_version`, unless Teleport has done so. It tells Teleport that the table of events exists.
-async fn audit_version(session: &Session) -> Result<()> {
+/// Creates the table `audit_version`, unless Teleport has done so. That table tells Teleport that the table of audit
+/// events exists.
+async fn create_audit_version(session: &Session) -> Result<()> {
     let found = Target::find(session, "public", "audit_version").await?;
     if found.is_some_and(|found| !found.was_empty) {
         return Ok(());
@@ -130,9 +132,9 @@ fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
 
 /// Returns a warning that names the columns that allow NULL in the source but not in the destination.
 fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
-    let takes_none = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
+    let is_not_null = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
     let columns = shape.columns.iter().enumerate().filter(|(index, _)| !shape.key.contains(index));
-    let columns = columns.filter(|(_, column)| !column.not_null && takes_none(&column.name));
+    let columns = columns.filter(|(_, column)| !column.not_null && is_not_null(&column.name));
     let columns: Vec<String> = columns.map(|(_, column)| ddl::quote(&column.name)).collect();
     let names = columns.join(", ");
     let what = format!(
@@ -140,8 +142,8 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
         target.name
     );
     let drop: Vec<String> = columns.iter().map(|column| format!("alter column {column} drop not null")).collect();
-    let mend = format!("alter table {} {}", target.sql, drop.join(", "));
-    (!columns.is_empty()).then(|| Finding::new(Level::Warning, what, mend))
+    let advice = format!("alter table {} {}", target.sql, drop.join(", "));
+    (!columns.is_empty()).then(|| Finding::warning(what, advice))
 }
 
 /// Returns an error finding if the table has a unique index besides its key. The partitions of a topic keep changes in
@@ -152,10 +154,8 @@ fn needs_total_order(shape: &Shape) -> Option<Finding> {
     let name = constraints.chain(indexes).find(|name| **name != shape.key_index)?;
     let what =
         format!("table {:?} has the unique index {name:?}, which needs all its changes in order", shape.full_name());
-    Some(Finding::error(
-        what,
-        "capture it into a topic with `partitions: 1`, or drop the index and restart the capture",
-    ))
+    let advice = "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
+    Some(Finding::error(what, advice))
 }
 
 /// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
@@ -170,18 +170,18 @@ pub async fn refusals(
 ) -> Result<Vec<Finding>> {
     let mut survey = Survey::default();
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
-        match survey.look(session, destination, &Shape::of(table)?, load, Mode::Report).await {
+        match survey.check_table(session, destination, &Shape::of(table)?, load, Mode::Report).await {
             Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-                survey.refused.push(Finding::of_error(&error))
+                survey.findings.push(Finding::of_error(&error))
             }
-            looked => looked?,
+            checked => checked?,
         }
     }
-    survey.refused.extend(dry_run(session, &survey.missing).await?);
-    Ok(survey.refused)
+    survey.findings.extend(dry_run(session, &survey.missing).await?);
+    Ok(survey.findings)
 }
 
-/// What to do about a new column of the source's table that the destination lacks: add it, or only report it.
+/// What to do if the destination lacks a new column of the source's table: add the column, or only report it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     AddColumns,
@@ -194,11 +194,11 @@ struct Survey {
     /// Tables to create.
     missing: Vec<Arc<Shape>>,
     /// Findings about tables that cannot take the source's rows, or may refuse some of them.
-    refused: Vec<Finding>,
+    findings: Vec<Finding>,
 }
 
 impl Survey {
-    async fn look(
+    async fn check_table(
         &mut self,
         session: &Session,
         destination: &Destination,
@@ -208,24 +208,24 @@ impl Survey {
     ) -> Result<()> {
         const ALTER: &str =
             "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
-        self.refused.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
+        self.findings.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
         let Some(mut target) = Target::find(session, &shape.schema, &shape.name).await? else {
             self.missing.push(names::free(session, Arc::clone(shape)).await?);
             return Ok(());
         };
         if mode == Mode::Report {
-            self.refused.extend(stricter_not_null(&target, shape));
-            self.refused.extend(indexes::differences(session, &target, shape).await?);
+            self.findings.extend(stricter_not_null(&target, shape));
+            self.findings.extend(indexes::differences(session, &target, shape).await?);
         }
         // Look for columns that the source has renamed while driftless was stopped.
         let before = destination.fitted(&target.name);
         if let Some(why) = renamed(&target, shape, before.as_deref()).filter(|_| !load) {
             match mode {
-                Mode::Report => self.refused.push(Finding::new(Level::Error, why, "")),
+                Mode::Report => self.findings.push(Finding::error(why, "")),
                 // Only warn: the stream may first bring older rows, which fit the destination's table.
                 Mode::AddColumns => {
                     tracing::warn!(
-                        "the stream will stop when it reaches a schema change that driftless cannot repeat: {why}"
+                        "the stream will stop when it reaches a schema change that driftless cannot replicate: {why}"
                     )
                 }
             }
@@ -243,12 +243,10 @@ impl Survey {
         if load {
             misfits.extend(ordinary);
         } else if !ordinary.is_empty() {
-            // A stream goes on without the values of generated columns. `verify` counts the rows that differ in them.
+            // A stream continues without the values of generated columns. `verify` counts the rows that differ in them.
             let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
             match mode {
-                Mode::Report => {
-                    self.refused.push(Finding::new(Level::Warning, what, "generate it in the destination too"))
-                }
+                Mode::Report => self.findings.push(Finding::warning(what, "generate it in the destination too")),
                 Mode::AddColumns => tracing::error!("{what}"),
             }
         }
@@ -260,7 +258,7 @@ impl Survey {
             destination.record_fit(shape);
         } else {
             let what = format!("table {:?} {}", target.name, misfits.join(", "));
-            self.refused.push(Finding::new(Level::Error, what, ALTER));
+            self.findings.push(Finding::error(what, ALTER));
         }
         Ok(())
     }
@@ -268,17 +266,17 @@ impl Survey {
 
 /// Joins findings into one sentence. If neighbouring findings have the same advice, the sentence gives it once.
 fn join_findings(findings: &[Finding]) -> String {
-    let same = findings.chunk_by(|one, next| one.mend == next.mend);
+    let same = findings.chunk_by(|one, next| one.advice == next.advice);
     let clauses = same.map(|findings| {
         let what: Vec<&str> = findings.iter().map(|finding| finding.what.as_str()).collect();
-        let mend = findings.first().map_or("", |finding| finding.mend.as_str());
-        if mend.is_empty() { what.join("; ") } else { format!("{}: {mend}", what.join("; ")) }
+        let advice = findings.first().map_or("", |finding| finding.advice.as_str());
+        if advice.is_empty() { what.join("; ") } else { format!("{}: {advice}", what.join("; ")) }
     });
     clauses.collect::<Vec<_>>().join("; ")
 }
 
 /// Creates a table in the destination. With `load`, its keys and indexes are left for [`settle`].
-async fn make(session: &Session, shape: &Shape, load: bool) -> Result<()> {
+async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()> {
     let mut statements = ddl::before_load(shape)?;
     if !load {
         statements.extend(ddl::after_load(shape));
@@ -303,16 +301,15 @@ async fn make(session: &Session, shape: &Shape, load: bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns false for a table that driftless created, and that still lacks its keys.
+/// Returns false if driftless created the table and has not built its keys yet; otherwise true.
 async fn is_settled(session: &Session, shape: &Shape) -> Result<bool> {
     let text = "select settled from driftless.made_table where name = $1";
-    let row = match session.client.query_opt(text, &[&shape.full_name()]).await {
+    match session.client.query_opt_scalar(text, &[&shape.full_name()]).await {
+        Ok(settled) => Ok(settled.unwrap_or(true)),
         // No stream was ever claimed in this database.
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => return Ok(true),
-        row => row,
-    };
-    let row = row.map_err(|error| translate(&error, "look up which tables of the destination driftless created"))?;
-    row.map_or(Ok(true), |row| get(&row, 0))
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(true),
+        Err(error) => Err(translate(&error, "look up which tables of the destination driftless created")),
+    }
 }
 
 /// Builds the keys and indexes that [`prepare`] left for later: see [`crate::sink::Sink::settle`].
@@ -321,10 +318,9 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
         return Ok(());
     }
     let session = Session::open(destination).await?;
-    let waiting = session.client.query("select name from driftless.made_table where not settled", &[]).await;
-    let waiting =
+    let waiting = session.client.query_scalar("select name from driftless.made_table where not settled", &[]).await;
+    let waiting: Vec<String> =
         waiting.map_err(|error| translate(&error, "look up which tables of the destination still need their keys"))?;
-    let waiting: Vec<String> = waiting.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
         let shape = Shape::of(table)?;
         if !waiting.contains(&shape.full_name()) {
@@ -356,10 +352,12 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
 }
 
 /// Returns the name of the constraint or index that the server could not build because two rows conflict. Returns
-/// `None` for any other error, and for the table's key, because the stream needs it.
+/// `None` for any other error. Also returns `None` if the index is the table's key, because the stream cannot continue
+/// without that index.
 ///
 /// driftless removes neither row, because the conflict may be temporary. An interrupted copy read its rows at different
-/// times. If a unique value moved between two rows in the meantime, both have it until the stream brings the change.
+/// times. If a unique value moved between two rows in the meantime, both rows have the value until the stream brings
+/// the change.
 fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error.as_db_error().filter(|db| excluded.contains(db.code()))?;

@@ -13,24 +13,24 @@ use crate::backends::postgres::ddl;
 use crate::backends::postgres::shape::Shape;
 use crate::backends::postgres::writer::session::Session;
 use crate::error::Result;
-use crate::model::{Finding, Level};
+use crate::model::Finding;
 
 /// LIMIT: tables in one transaction. The server keeps a lock on each table, index and sequence until the transaction
 /// ends, and has room for 6 400 locks by default.
-const AT_ONCE: usize = 50;
+const TABLES_PER_TRANSACTION: usize = 50;
 
-/// The advice that fits most refusals.
-const MEND: &str = "create what is missing in the destination, or load the source's schema first: `pg_dump \
-                    --schema-only --no-owner SOURCE | psql DESTINATION`";
+/// The usual advice if the destination's server refuses to create a table.
+const ADVICE: &str = "create what is missing in the destination, or load the source's schema first: `pg_dump \
+                      --schema-only --no-owner SOURCE | psql DESTINATION`";
 
 /// Creates `tables` with their keys and indexes, and rolls back. Returns a finding for each table that the server
 /// refuses.
 ///
 /// # Errors
-/// Only errors for which a retry may help.
+/// Errors for which a retry may help, and errors of the dry run's own statements.
 pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
-    for tables in tables.chunks(AT_ONCE) {
+    for tables in tables.chunks(TABLES_PER_TRANSACTION) {
         run(session, "begin", "begin a dry run of creating tables").await?;
         for shape in tables {
             let attempt = format!("create table {:?} in the destination", shape.full_name());
@@ -44,9 +44,9 @@ pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Fin
                 Err(error) if error.fault().is_transient() => return Err(error),
                 Err(error) => {
                     run(session, "rollback to driftless", &attempt).await?;
-                    let is_right = error.code() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code());
-                    let mend = if is_right { grant(session, shape).await? } else { MEND.to_owned() };
-                    refused.push(Finding::new(Level::Error, error.to_string(), mend));
+                    let lacks_privilege = error.code() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code());
+                    let advice = if lacks_privilege { grant(session, shape).await? } else { ADVICE.to_owned() };
+                    refused.push(Finding::error(error.to_string(), advice));
                 }
             }
         }
@@ -60,8 +60,8 @@ async fn grant(session: &Session, shape: &Shape) -> Result<String> {
     let sql = "select case when pg_catalog.to_regnamespace(quote_ident($1)) is null \
             then format('grant create on database %I to %I', current_database(), current_user) \
             else format('grant usage, create on schema %I to %I', $1, current_user) end";
-    let row = session.client.query_one(sql, &[&shape.schema]).await;
-    row.and_then(|row| row.try_get(0)).map_err(|error| translate(&error, "look up which grant the role lacks"))
+    let statement = session.client.query_one_scalar(sql, &[&shape.schema]).await;
+    statement.map_err(|error| translate(&error, "look up which grant the role lacks"))
 }
 
 async fn run(session: &Session, sql: &str, attempt: &str) -> Result<()> {

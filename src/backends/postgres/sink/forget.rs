@@ -1,27 +1,27 @@
-//! Removes the records of a stream that has ended for good.
+//! Removes the records of a stream that has ended permanently.
 //!
 //! Invariant: [`forget`] takes the same locks as a claim, and removes nothing if a lane was claimed since the caller
-//! read the records. After the last stream it also drops schema `driftless`, but only if this role could create that
-//! schema again: an administrator may have created it for driftless.
+//! read the records. If no other stream is left, it also drops schema `driftless`. It keeps the schema if this role
+//! could not create it again, as when an administrator created it.
 
 use tokio_postgres::Client;
 
 use super::{claim, ledger};
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::writer::destination::Destination;
-use crate::backends::postgres::writer::session::{Session, get};
+use crate::backends::postgres::writer::session::Session;
 use crate::error::Result;
 use crate::ledger::refuse_if_claimed;
 use crate::model::{StreamId, StreamRecord};
 
-const ROWS: [&str; 5] = [
+const DELETES: [&str; 5] = [
     "delete from driftless.position where stream = $1",
     "delete from driftless.position where stream = '!held' and position = $1",
     "delete from driftless.beat where stream = $1",
     "delete from driftless.lane where stream = $1",
     "delete from driftless.stream where name = $1",
 ];
-const IS_OURS_TO_DROP: &str = "\
+const MAY_DROP_SCHEMA: &str = "\
     select not exists (select from driftless.stream) and not exists (select from driftless.lane) \
     and not exists (select from driftless.made_table where not settled) \
     and has_database_privilege(current_database(), 'create') \
@@ -31,7 +31,7 @@ const IS_OURS_TO_DROP: &str = "\
 pub async fn forget(destination: &Destination, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
     let session = Session::open(destination).await?;
     let client = &session.client;
-    if !ledger::present(client).await?.complete() {
+    if !ledger::is_complete(client).await? {
         return Ok(());
     }
     let broken = |error| translate(&error, format!("forget stream {stream}"));
@@ -49,14 +49,13 @@ async fn remove(client: &Client, stream: &StreamId, seen: &StreamRecord) -> Resu
     for name in [stream.as_str(), ""] {
         client.query(claim::LOCK, &[&name]).await.map_err(broken)?;
     }
-    if let Some(known) = ledger::read(client, stream).await? {
-        refuse_if_claimed(stream, seen, &known)?;
+    if let Some(record) = ledger::read(client, stream).await? {
+        refuse_if_claimed(stream, seen, &record)?;
     }
-    for text in ROWS {
+    for text in DELETES {
         client.execute(text, &[&stream.as_str()]).await.map_err(broken)?;
     }
-    let row = client.query_one(IS_OURS_TO_DROP, &[]).await.map_err(broken)?;
-    if get::<bool>(&row, 0)? {
+    if client.query_one_scalar::<bool, _>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
         client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
     }
     Ok(())

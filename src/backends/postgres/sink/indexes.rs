@@ -10,7 +10,7 @@ use crate::backends::postgres::shape::{Constraint, Shape};
 use crate::backends::postgres::writer::session::{Session, get};
 use crate::backends::postgres::writer::target::Target;
 use crate::error::Result;
-use crate::model::{Finding, Level};
+use crate::model::Finding;
 
 const INDEXES: &str = "\
     select c.relname::text, coalesce(pg_get_constraintdef(k.oid), pg_get_indexdef(c.oid)), i.indisunique or i.indisexclusion \
@@ -31,20 +31,20 @@ pub async fn differences(session: &Session, target: &Target, shape: &Shape) -> R
     let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c');
     let constraints = constraints.map(|constraint| constraint.definition.as_str());
     let unique = shape.indexes.iter().filter(|index| index.unique).map(|index| index.definition.as_str());
-    let known: Vec<&str> = constraints.chain(unique).map(elements).collect();
+    let at_source: Vec<&str> = constraints.chain(unique).map(elements).collect();
     let mut findings = Vec::new();
-    for (name, _, _) in found.iter().filter(|(_, text, is_unique)| *is_unique && !known.contains(&elements(text))) {
+    for (name, _, _) in found.iter().filter(|(_, text, is_unique)| *is_unique && !at_source.contains(&elements(text))) {
         let what = format!(
             "table {:?} has the unique constraint or index {name:?}, which the source's table lacks: if two rows of \
              the source violate it, the copy stops",
             target.name
         );
-        let mend = "if the source can have such rows, drop this constraint or index";
-        findings.push(Finding::new(Level::Warning, what, mend));
+        let advice = "if the source can have such rows, drop this constraint or index";
+        findings.push(Finding::warning(what, advice));
     }
     if let Some((names, statements)) = lacking(shape, &found) {
         let what = format!("table {:?} lacks indexes that the source's table has: {names}", target.name);
-        findings.push(Finding::new(Level::Warning, what, format!("create them before a failover: {statements}")));
+        findings.push(Finding::warning(what, format!("create them before a failover: {statements}")));
     }
     Ok(findings)
 }

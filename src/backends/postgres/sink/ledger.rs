@@ -6,20 +6,20 @@
 //! | `lane` | lane | epoch, number of the last commit, the server process that may have a commit in flight |
 //! | `position` | lane and partition | the position that the lane has reached, as text; see [`super::ownership`] |
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
-//! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::beat`] |
+//! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::heartbeat`] |
 //!
 //! A lane with `open` false has no owner. It waits for its first claim after a change of the number of lanes.
 
 use tokio_postgres::Client;
 
 use crate::backends::postgres::conn::translate;
-use crate::backends::postgres::writer::session::get;
+use crate::backends::postgres::writer::session::{get, unsigned};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 
 /// Creates the schema `driftless` and its tables, where they are missing. `create schema if not exists` would fail for
 /// a role that may not create schemas, even if an administrator has created this one. Every commit updates rows of
-/// `lane` and `position`, so their pages keep free space for that.
+/// `lane` and `position`, so these tables have a low `fillfactor`.
 pub const CREATE: &str = "\
     do $make$ begin if to_regnamespace('driftless') is null then create schema driftless; end if; end $make$; \
     create table if not exists driftless.stream (name text primary key, format int not null, owner text not null, \
@@ -39,34 +39,24 @@ const PRESENT: &str = "\
     and to_regclass('driftless.position') is not null and to_regclass('driftless.made_table') is not null, \
     to_regclass('driftless.beat') is not null";
 
-/// Begins a transaction that reads the records. LIMIT: the transaction fails if another session, such as a
-/// `vacuum full`, keeps our tables locked for longer than this.
+/// Begins a transaction that reads the records. LIMIT: the transaction fails if another session, such as a `vacuum
+/// full`, keeps our tables locked for longer than this `lock_timeout`.
 const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
-/// Which of driftless' tables exist.
-#[derive(Clone, Copy, Debug)]
-pub struct Present {
-    /// The tables that hold the records of streams.
-    records: bool,
-    /// The table of heartbeats. Earlier releases did not create it; the next claim does.
-    beats: bool,
+/// Returns whether the tables for the records of streams exist, and whether the table of heartbeats exists. Earlier
+/// releases did not create the table of heartbeats; the next claim does.
+async fn present(client: &Client) -> Result<(bool, bool)> {
+    let row = client.query_one(PRESENT, &[]).await;
+    let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
+    Ok((get(&row, 0)?, get(&row, 1)?))
 }
 
-impl Present {
-    /// Whether all tables exist.
-    pub fn complete(self) -> bool {
-        self.records && self.beats
-    }
-}
-
-/// Finds out which of driftless' tables exist.
+/// Returns whether all of driftless' tables exist.
 ///
 /// # Errors
 /// Connection errors.
-pub async fn present(client: &Client) -> Result<Present> {
-    let row = client.query_one(PRESENT, &[]).await;
-    let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
-    Ok(Present { records: get(&row, 0)?, beats: get(&row, 1)? })
+pub async fn is_complete(client: &Client) -> Result<bool> {
+    Ok(present(client).await? == (true, true))
 }
 
 /// Finds a running stream that copies from a given store into this database. The stream is running if a session holds
@@ -98,20 +88,20 @@ pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
 /// Config for records of a format that this program does not know; Corrupt for records that contradict themselves.
 pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<StreamRecord>> {
     let broken = |error| translate(&error, format!("read the records of stream {stream}"));
-    let present = present(client).await?;
-    if !present.records {
+    let (has_records, has_heartbeats) = present(client).await?;
+    if !has_records {
         return Ok(None);
     }
     client.batch_execute(BEGIN_READ).await.map_err(broken)?;
     let mut record = read(client, stream).await?;
-    if let Some(record) = record.as_mut().filter(|_| present.beats) {
+    if let Some(record) = record.as_mut().filter(|_| has_heartbeats) {
         let name = stream.as_str();
         let text = "select lane, epoch, beat from driftless.beat where stream = $1";
         for row in client.query(text, &[&name]).await.map_err(broken)? {
             let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
             let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
             if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
-                lane.beat = unsigned(get(&row, 2)?)?;
+                lane.heartbeat = unsigned(get(&row, 2)?)?;
             }
         }
     }
@@ -119,12 +109,14 @@ pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<Stream
     Ok(record)
 }
 
-/// Reads the sink's record of a stream in the caller's transaction, without heartbeats. Otherwise like [`inspect`].
+/// Reads the sink's record of a stream in the caller's transaction, without heartbeats. Returns `None` if there is no
+/// record. Fails for the same reasons as [`inspect`].
 pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRecord>> {
     let broken = |error| translate(&error, format!("read the records of stream {stream}"));
     let name = stream.as_str();
-    // `foreign_data` of another stream counts too: with `force`, that stream may have written into this stream's
-    // tables. Names that begin with `!` are marks of `promote`, not streams.
+    // If another stream has `foreign_data` set, this stream counts as foreign too. The other stream was started with
+    // `force`, so it may have written into this stream's tables. Names that begin with `!` are marks of `promote`, not
+    // streams.
     let text = "select format, owner, layout, extent, lanes, foreign_data or (layout like 'raw %' and exists \
         (select from driftless.stream other where other.foreign_data and other.name not like '!%')) \
         from driftless.stream where name = $1";
@@ -132,12 +124,12 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
     let (format, lanes): (i32, i32) = (get(&row, 0)?, get(&row, 4)?);
     if u32::try_from(format).is_ok_and(|format| format > StreamRecord::FORMAT) {
         return Err(Error::config(format!(
-            "read the records of stream {stream}: they were written by a newer driftless (format {format}); use that \
-             version"
+            "cannot read the records of stream {stream}: they were written by a newer driftless (format {format}); \
+             use that version"
         )));
     }
     let count = u16::try_from(lanes).ok().filter(|&count| count > 0).ok_or_else(|| {
-        Error::corrupt(format!("read the records of stream {stream}: the number of lanes is invalid: {lanes}"))
+        Error::corrupt(format!("cannot read the records of stream {stream}: the number of lanes is invalid: {lanes}"))
     })?;
     let scope = Scope { layout: get(&row, 2)?, extent: get(&row, 3)?, lanes: count };
     let mut record = StreamRecord {
@@ -164,14 +156,8 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
 fn lane_of(record: &mut StreamRecord, lane: i32) -> Result<&mut LaneRecord> {
     let index = usize::try_from(lane).ok();
     index.and_then(|index| record.lanes.get_mut(index)).ok_or_else(|| {
-        Error::corrupt(format!("read a stream's records: they name lane {lane}, which the stream does not have"))
+        Error::corrupt(format!("cannot read a stream's records: they name lane {lane}, which the stream does not have"))
     })
-}
-
-/// Converts an epoch or a counter from `bigint` to `u64`. Fails if it is negative.
-pub fn unsigned(number: i64) -> Result<u64> {
-    u64::try_from(number)
-        .map_err(|_| Error::corrupt(format!("read a stream's records: a number is negative: {number}")))
 }
 
 /// Replaces all positions of a stream, in the caller's transaction: each of the lanes `0..lanes` gets the checkpoint

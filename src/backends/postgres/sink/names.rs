@@ -2,7 +2,7 @@
 //!
 //! All indexes and tables of a schema share one namespace, and a renamed table keeps the names of its indexes. So after
 //! two tables have swapped names at the source, `t_pkey` belongs to `t_old` there, but still to `t` in the destination.
-//! Invariant: a table gets the same names each time, so that an interrupted run continues with them.
+//! Invariant: the new names are the same in every run, so that the next run finds the indexes of an interrupted run.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use uuid::Uuid;
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
 use crate::backends::postgres::shape::Shape;
-use crate::backends::postgres::writer::session::{Session, get};
+use crate::backends::postgres::writer::session::Session;
 use crate::error::Result;
 
 /// LIMIT: bytes in a name. The server truncates longer names.
 const NAME_MAX: usize = 63;
 
-/// Finds those of the names `$2` that belong to something other than an index of table `$3`.
+/// Finds which of the names `$2` are taken in schema `$1`. The indexes of table `$3` itself do not count.
 const TAKEN: &str = "\
     select c.relname::text from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
     where n.nspname = $1 and c.relname = any($2) and not exists (select from pg_catalog.pg_index i \
@@ -31,14 +31,14 @@ pub async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
     let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c').map(|one| &*one.name);
     let names: Vec<&str> = constraints.chain(shape.indexes.iter().map(|index| &*index.name)).collect();
     let table = ddl::qualified(&shape.schema, &shape.name);
-    let taken = session.client.query(TAKEN, &[&shape.schema, &names, &table]).await;
+    let taken = session.client.query_scalar::<String, _>(TAKEN, &[&shape.schema, &names, &table]).await;
     let taken = taken.map_err(|error| translate(&error, "look up which index names are taken in the destination"))?;
     if taken.is_empty() {
         return Ok(shape);
     }
     let mut shape = Shape::clone(&shape);
-    for row in &taken {
-        rename(&mut shape, &get::<String>(row, 0)?);
+    for name in &taken {
+        rename(&mut shape, name);
     }
     Ok(Arc::new(shape))
 }

@@ -2,15 +2,16 @@
 //!
 //! If two streams wrote to one table `kv`, older values would overwrite newer ones. So each claim records the table's
 //! owner in its own transaction. The record is a row of `driftless.position` under the stream name `!held`, which no
-//! stream can have: `partition` holds the table, `position` the owner. Earlier releases wrote no such row. The table of
-//! their streams is unknown, so a new stream is refused while such a stream exists.
+//! stream can have: `partition` holds the table, `position` the owner. Earlier releases wrote no such row. So driftless
+//! does not know which table a stream of an earlier release writes to. While such a stream exists, a new stream is
+//! refused.
 
 use tokio_postgres::error::SqlState;
 
 use super::claim::LOCK;
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
-use crate::backends::postgres::writer::session::{Session, get};
+use crate::backends::postgres::writer::session::Session;
 use crate::error::{Error, Result};
 use crate::model::{Claim, Slice};
 
@@ -25,14 +26,14 @@ const NEIGHBOUR: &str = "\
     where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1)";
 
 /// Makes the claim's stream the owner of its table `kv`, in the claim's transaction. Returns false if another claim
-/// keeps the lock for too long. `known`: the stream already has a record. A new stream fails if another stream writes
-/// to the table, unless [`Claim::foreign`] is set.
+/// keeps the lock for too long. `has_record`: the stream already has a record. A new stream fails if another stream
+/// writes to the table, unless [`Claim::foreign`] is set.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.
-pub async fn take_table(session: &Session, claim: &Claim, known: bool) -> Result<bool> {
+pub async fn take_table(session: &Session, claim: &Claim, has_record: bool) -> Result<bool> {
     let (client, stream) = (&session.client, claim.stream.as_str());
-    let broken = |error| translate(&error, format!("claim lane {} of stream {stream}", claim.lane));
+    let broken = |error| translate(&error, claim);
     // After the lock is granted, the next statement sees what the previous claim has written.
     match client.query(LOCK, &[&""]).await {
         Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => return Ok(false),
@@ -40,7 +41,7 @@ pub async fn take_table(session: &Session, claim: &Claim, known: bool) -> Result
     }
     let table = ddl::qualified(&session.schema, "kv");
     client.execute(TAKE, &[&table, &stream]).await.map_err(broken)?;
-    if !known && !claim.foreign {
+    if !has_record && !claim.foreign {
         refuse_neighbours(session, claim).await?;
     }
     Ok(true)
@@ -53,16 +54,13 @@ pub async fn take_table(session: &Session, claim: &Claim, known: bool) -> Result
 /// Config if the table belongs to another stream.
 pub async fn refuse_neighbours(session: &Session, claim: &Claim) -> Result<()> {
     let (table, stream) = (ddl::qualified(&session.schema, "kv"), claim.stream.as_str());
-    let attempt = || format!("claim lane {} of stream {stream}", claim.lane);
-    let rows =
-        session.client.query(NEIGHBOUR, &[&table, &stream]).await.map_err(|error| translate(&error, attempt()))?;
-    let others = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
+    let others = session.client.query_scalar(NEIGHBOUR, &[&table, &stream]).await;
+    let others: Vec<String> = others.map_err(|error| translate(&error, claim))?;
     match others.iter().find(|other| !Slice::are_siblings(other, stream)) {
         None => Ok(()),
         Some(other) => Err(Error::config(format!(
-            "{}: table {table} of the destination belongs to stream {other}; give this pipeline that name, or another \
-             destination",
-            attempt()
+            "cannot {claim}: table {table} of the destination belongs to stream {other}; give this pipeline that name, \
+             or another destination"
         ))),
     }
 }

@@ -1,4 +1,4 @@
-//! Finds what a claim and the creation of tables would refuse, without doing either.
+//! Checks in advance whether claiming the stream or creating its tables would fail. Changes nothing.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::backends::postgres::writer::target::Target;
 use crate::error::Result;
 use crate::model::{Claim, Finding, Layout, Table};
 
-/// Finds every refusal that can be found before the first row is copied: see [`crate::sink::Sink::preflight`].
+/// Finds the problems that driftless can detect before it copies the first row: see [`crate::sink::Sink::preflight`].
 pub async fn preflight(
     destination: &Destination,
     claim: &Claim,
@@ -26,9 +26,7 @@ pub async fn preflight(
     let admitted = match ledger::inspect(&session.client, &claim.stream).await? {
         Some(record) => crate::ledger::refuse_other_layout(claim, &record.scope.layout),
         None if destination.layout == Layout::Raw || claim.foreign => Ok(()),
-        None if ledger::present(&session.client).await?.complete() => {
-            ownership::refuse_neighbours(&session, claim).await
-        }
+        None if ledger::is_complete(&session.client).await? => ownership::refuse_neighbours(&session, claim).await,
         None => Ok(()),
     };
     if let Err(error) = admitted {

@@ -5,7 +5,7 @@
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
 use crate::backends::postgres::kvrow;
-use crate::backends::postgres::writer::session::{Session, get};
+use crate::backends::postgres::writer::session::Session;
 use crate::backends::postgres::writer::target::Target;
 use crate::error::{Error, Result};
 use crate::model::{Layout, Position, StreamMark};
@@ -15,18 +15,19 @@ const VERSION: i32 = 2;
 /// Takes the lock that also guards the creation of driftless' own records.
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
-/// Marks every lane in the Teleport layout as having lost its items. This also marks lanes whose table is in another
-/// schema, which only causes a needless comparison.
+/// Records that the table `kv` was replaced and its items are gone, in the checkpoint of every lane that writes
+/// Teleport's items. This also marks lanes whose `kv` is in another schema, which only costs them a needless resync.
 const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
     select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
     on conflict do nothing";
 
-/// Creates those of Teleport's tables that are missing. If it has to create `kv`, the same transaction records for each
-/// existing lane that the lane's items are gone.
+/// Creates Teleport's tables, unless they exist. If `kv` is missing, the items that lanes have written earlier are
+/// gone. The same transaction then records this loss for each existing lane.
 ///
 /// # Errors
-/// Config if one of the names belongs to another object, or if Teleport's schema is newer than driftless knows.
-pub async fn make(session: &Session) -> Result<()> {
+/// Config if an existing object has the name of one of these tables but is something else, or if Teleport's schema is
+/// newer than driftless knows.
+pub async fn create_tables(session: &Session) -> Result<()> {
     let schema = &session.schema;
     if is_complete(session).await? {
         return Ok(());
@@ -52,12 +53,12 @@ pub async fn make(session: &Session) -> Result<()> {
 /// Returns whether all of Teleport's tables exist. Changes nothing.
 ///
 /// # Errors
-/// As [`make`].
+/// As [`create_tables`].
 pub async fn is_complete(session: &Session) -> Result<bool> {
     let schema = &session.schema;
     if schema.is_empty() {
         return Err(Error::config(
-            "open the destination: no schema in its search_path exists: create one, or change search_path",
+            "cannot open the destination: no schema in its search_path exists; create one, or change search_path",
         ));
     }
     let Some(kv) = Target::find(session, schema, "kv").await? else { return Ok(false) };
@@ -67,7 +68,7 @@ pub async fn is_complete(session: &Session) -> Result<bool> {
     }
     if !misfits.is_empty() {
         return Err(Error::config(format!(
-            "open the destination: its table {:?} is not Teleport's: it {}: use another database or schema",
+            "cannot open the destination: its table {:?} is not Teleport's: it {}; use another database or schema",
             kv.name,
             misfits.join(", ")
         )));
@@ -77,11 +78,11 @@ pub async fn is_complete(session: &Session) -> Result<bool> {
         return Ok(false);
     }
     let text = format!("select max(version) from {}", ddl::qualified(schema, "backend_version"));
-    let version: Option<i32> = get(&session.client.query_one(&text, &[]).await.map_err(broken)?, 0)?;
+    let version: Option<i32> = session.client.query_one_scalar(&text, &[]).await.map_err(broken)?;
     match version {
         Some(version) if version > VERSION => Err(Error::config(format!(
-            "open the destination: Teleport's tables there have version {version}, but this driftless knows only \
-             version {VERSION}: use a newer release"
+            "cannot open the destination: Teleport's tables there have version {version}, but this driftless knows \
+             only version {VERSION}; use a newer release"
         ))),
         // Teleport's first start upgrades an older version by itself.
         version => Ok(version.is_some()),

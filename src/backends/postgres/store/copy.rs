@@ -23,12 +23,12 @@ pub struct Rows {
     chunk: Bytes,
     parser: Parser,
     /// Length in bytes of the row that was read last.
-    passed: usize,
+    last_len: usize,
 }
 
 impl Rows {
     pub fn new(stream: CopyOutStream) -> Self {
-        Self { stream: Box::pin(stream), chunk: Bytes::new(), parser: Parser::default(), passed: 0 }
+        Self { stream: Box::pin(stream), chunk: Bytes::new(), parser: Parser::default(), last_len: 0 }
     }
 
     /// Waits for the next row and passes its fields to `see`. Returns what `see` returns, or `None` after the last row.
@@ -38,7 +38,7 @@ impl Rows {
                 Step::Row(len) => {
                     let seen = see(Fields { bytes: &self.chunk, spans: &self.parser.fields })?;
                     self.chunk.advance(len);
-                    self.passed = len;
+                    self.last_len = len;
                     return Ok(Some(seen));
                 }
                 Step::End => {
@@ -57,12 +57,12 @@ impl Rows {
         }
     }
 
-    /// Skips the remaining rows, but not many more than `bytes` bytes of them. Returns whether the end was reached.
-    pub async fn drain(&mut self, bytes: usize) -> Result<bool> {
-        let mut passed = 0;
-        while passed < bytes {
+    /// Skips the remaining rows, but stops after about `bytes` bytes. Returns whether the end was reached.
+    pub async fn skip_rest(&mut self, bytes: usize) -> Result<bool> {
+        let mut skipped = 0;
+        while skipped < bytes {
             match self.next(|_| Ok(())).await? {
-                Some(()) => passed += self.passed,
+                Some(()) => skipped += self.last_len,
                 None => return Ok(true),
             }
         }
@@ -84,7 +84,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// What the received bytes begin with.
+/// What the parser found at the start of the received bytes.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// A row of this many bytes. [`Parser::fields`] says where its fields are.
@@ -142,7 +142,7 @@ impl Parser {
 }
 
 fn broken(what: &str) -> Error {
-    Error::corrupt(format!("read a table in the binary form of COPY: {what}"))
+    Error::corrupt(format!("cannot read a table in the binary form of COPY: {what}"))
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! Usually a page is read with `COPY … TO STDOUT` in binary framing, and goes straight into the batch. There are two
 //! kinds of store:
-//! - A store that is not frozen reads each page with its own statement. So no row is older than the call that asked for
-//!   it. If no index serves the order of keys, the server sorts the keys once for many pages, see `run`.
+//! - A live store reads each page with its own statement. So a page shows the rows as they are at the time of the call.
+//!   If no index serves the order of keys, the server sorts the keys once for many pages, see `run`.
 //! - A frozen store reads in an exported snapshot, where nothing changes. So it keeps one statement per range open
 //!   between pages, and reads as fast as the server can send.
 //!
@@ -20,7 +20,6 @@ mod sequences;
 mod sessions;
 mod tables;
 mod time;
-mod values;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -43,13 +42,12 @@ use super::fingerprint;
 use super::sequence;
 use super::shape::Shape;
 use copy::{Fields, Rows};
-use plan::{Plan, Scratch};
+use plan::{Plan, Scratch, field};
 use range::Bounds;
 use reader_cache::{MAX_READERS, ReaderCache};
 use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
-use values::{Raw, field};
 
 /// LIMIT: sessions of a store: one for each open statement, and two for everything else. Each [`Run`] has another
 /// session of its own.
@@ -59,7 +57,7 @@ const SESSIONS: usize = MAX_READERS + 2;
 const SAMPLE: u64 = 16;
 /// LIMIT: when a page is full, the store reads and drops up to this many remaining bytes of the server's answer. The
 /// session can then be used again. Aborting the statement would end the session.
-const DRAIN: usize = 1 << 20;
+const MAX_SKIPPED: usize = 1 << 20;
 /// A table with fewer bytes than this is one range.
 const SMALL: u64 = 4 << 20;
 
@@ -70,7 +68,7 @@ enum View {
     Source(Scope, Need),
     /// Teleport's table in a sink, if it exists.
     TeleportSink,
-    /// The tables of a sink that are copies of a source's tables, as far as they exist.
+    /// A sink's copies of the source's tables. Tables that the sink lacks are left out.
     RawSink { source: Endpoint, scope: Scope },
     /// A sink's copies of these tables. The definitions were recorded earlier, so the source is not needed.
     Copy(Vec<Shape>),
@@ -80,9 +78,9 @@ enum View {
 pub struct PgStore {
     sessions: Sessions,
     view: View,
-    /// If set, only tables of this publication are shown.
+    /// If set, the store reads only tables of this publication.
     publication: Option<String>,
-    /// The tables that were last reported as left out.
+    /// The tables that cannot be copied, as last written to the log.
     left_out: Mutex<Vec<Refusal>>,
     plans: Mutex<HashMap<String, Arc<Plan>>>,
     /// Open COPY statements, by range. Only used if the store reads in a snapshot.
@@ -110,8 +108,9 @@ impl PgStore {
         Self::new(endpoint, View::TeleportSink)
     }
 
-    /// Creates a store that reads a sink's copies of the source's tables. Finds them by name. The source determines the
-    /// keys, and whether bodies are text or binary. A missing table appears as soon as it is created.
+    /// Creates a store that reads a sink's copies of the source's tables, which it finds by name. The source's catalog
+    /// determines each table's key, and whether rows are encoded as text or binary. If the sink lacks a table, the
+    /// store reads it as soon as it exists.
     pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
         Self::new(endpoint, View::RawSink { source: source.clone(), scope })
     }
@@ -157,7 +156,7 @@ impl PgStore {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
             View::Source(scope, need) => {
-                let found = tables::shown(&client, scope, *need, self.publication.as_deref()).await?;
+                let found = tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
                 if self.publication.is_none() {
                     self.log_left_out(&found.refused);
                 }
@@ -166,7 +165,7 @@ impl PgStore {
             View::TeleportSink => catalog::teleport_counterpart(&client).await?.into_iter().collect(),
             View::RawSink { source, scope } => {
                 let source = source.borrow().await?;
-                let found = tables::shown(&source, scope, Need::Scan, self.publication.as_deref()).await?;
+                let found = tables::readable(&source, scope, Need::Scan, self.publication.as_deref()).await?;
                 source.give_back();
                 catalog::counterparts(&client, &found.tables).await?
             }
@@ -185,7 +184,7 @@ impl PgStore {
         Ok(loaded)
     }
 
-    /// Logs the tables that are left out, whenever this list changes. If a stream follows the source, the stream
+    /// Logs the tables that cannot be copied, whenever this list changes. If a stream follows the source, the stream
     /// reports them instead.
     fn log_left_out(&self, refused: &[Refusal]) {
         let mut logged = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
@@ -211,25 +210,25 @@ impl PgStore {
         found.all().map(drop)
     }
 
-    fn known(&self, table: &str) -> Option<Arc<Plan>> {
+    fn cached_plan(&self, table: &str) -> Option<Arc<Plan>> {
         self.plans.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
     }
 
     /// Returns how to read a table; `None` if it does not exist.
     async fn plan(&self, table: &str) -> Result<Option<Arc<Plan>>> {
-        if let Some(plan) = self.known(table) {
+        if let Some(plan) = self.cached_plan(table) {
             return Ok(Some(plan));
         }
         self.load().await?;
-        Ok(self.known(table))
+        Ok(self.cached_plan(table))
     }
 
     async fn cut(&self, plan: &Plan, pages: u64, count: usize) -> Result<Vec<Bounds>> {
         if count < 2 || !plan.order.is_indexed() {
             return Ok(vec![Bounds::default()]);
         }
-        let wanted = SAMPLE * count as u64;
-        let percent = (wanted as f64 * 100.0 / pages.max(1) as f64).min(100.0);
+        let sampled_pages = SAMPLE * count as u64;
+        let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
         let cursor_of = |fields: Fields<'_>| -> Result<Vec<u8>> {
             let mut cursor = Vec::new();
             plan.order.cursor_of_all(|index| fields.get(index), &mut cursor)?;
@@ -254,10 +253,8 @@ impl PgStore {
         let failed = |error| translate(&error, "look up the sizes of tables");
         let rows = lease.client().query_typed(sql, &[(&oids, Type::OID_ARRAY)]).await.map_err(failed)?;
         // The size is null if the table was dropped in the meantime.
-        rows.iter()
-            .map(|row| row.try_get(0).map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs()))
-            .collect::<Result<_, _>>()
-            .map_err(failed)
+        let sizes = rows.iter().map(|row| row.try_get(0).map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs()));
+        sizes.collect::<Result<_, _>>().map_err(failed)
     }
 
     async fn cut_all(&self, count: usize) -> Result<Vec<Range>> {
@@ -318,7 +315,7 @@ impl PgStore {
         batch.mark(at.clone());
         if frozen && !ended {
             self.streams.keep(&range.name, at, stream);
-        } else if !ended && stream.rows.drain(DRAIN).await? {
+        } else if !ended && stream.rows.skip_rest(MAX_SKIPPED).await? {
             stream.lease.idle();
         }
         Ok(batch)
@@ -328,7 +325,7 @@ impl PgStore {
         let after = match after {
             Position::Start => None,
             Position::At { at, .. } => Some(&at[..]),
-            Position::End => return Err(Error::bug("continue a scan: it has already ended")),
+            Position::End => return Err(Error::bug("cannot continue a scan: it has already ended")),
         };
         self.copy_out(&plan.scan(bounds, after, limit)?).await
     }
@@ -350,13 +347,13 @@ impl PgStore {
         };
         if !plan.serves(table)? {
             self.load().await?;
-            plan = self.known(&table.name).ok_or_else(|| missing(&table.name))?;
+            plan = self.cached_plan(&table.name).ok_or_else(|| missing(&table.name))?;
         }
         if keys.is_empty() {
             return Ok(batch);
         }
         let (sql, types) = plan.get(false);
-        let arrays: Vec<_> = plan.key_arrays(keys)?.into_iter().map(Raw).collect();
+        let arrays = plan.key_arrays(keys)?;
         let failed = |error| translate(&error, format_args!("get rows of table {:?}", table.name));
         let mut lease = self.sessions.take().await?;
         lease.busy();
@@ -374,25 +371,25 @@ impl PgStore {
 
     /// Waits until every transaction that is now open has ended.
     ///
-    /// Each open transaction keeps a lock on its own id until its rows are visible, so the locks show all of them. A
-    /// snapshot does not: it omits open transactions that are newer than the last one that has *ended*.
+    /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
+    /// transactions. A snapshot would not do: it omits those that are newer than the last *ended* transaction.
     async fn wait_for_open_transactions(&self) -> Result<()> {
         // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
         const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
         const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
             where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
         let lease = self.sessions.take().await?;
-        let under_way = async || {
+        let open_transactions = async || {
             let failed = |error| translate(&error, "look up the open transactions");
             let rows = lease.client().query_typed(SQL, &[]).await.map_err(failed)?;
             rows.first().map_or_else(|| Ok(Vec::new()), |row| row.try_get::<_, Vec<String>>(0)).map_err(failed)
         };
-        let mut left = under_way().await?;
+        let mut left = open_transactions().await?;
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
         while !left.is_empty() {
             backoff.wait().await;
-            let now = under_way().await?;
+            let now = open_transactions().await?;
             left.retain(|id| now.contains(id));
         }
         Ok(())
@@ -430,8 +427,8 @@ impl Store for PgStore {
 
     fn stamp(&self, table: &Table) -> Option<Stamp> {
         let id = tables::id(table)?;
-        let fingerprint = self.known(&table.name).map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
-        Some(Stamp { id, fingerprint, goes_on: fingerprint::goes_on })
+        let fingerprint = self.cached_plan(&table.name).map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
+        Some(Stamp { id, fingerprint, is_continuous: fingerprint::is_gapless })
     }
 
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
@@ -445,7 +442,8 @@ impl Store for PgStore {
                 return Ok(sequences::range(sequence::table()));
             }
             let plan = self.plan(table).await?.ok_or_else(|| missing(table))?;
-            // An abandoned scan of this range may have left its sorted keys. Drop them: newer keys are missing there.
+            // An abandoned scan of this range may have left its sorted keys. Drop them, because they lack the keys that
+            // were added since.
             self.runs.end(name);
             Ok(Range { name: name.to_owned(), table: Arc::clone(&plan.table) })
         })

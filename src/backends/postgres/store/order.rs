@@ -4,10 +4,10 @@
 //! `uuid`, text of collation `C`), the binary form already grows in the order of PostgreSQL's index. For numbers and
 //! instants, the sign bit must be flipped first. All other types are scanned in the byte order of their text form. No
 //! index serves that order, so the server sorts. A cursor holds only the columns of the key, one after the other. Each
-//! can be turned back into an SQL literal.
+//! column can be turned back into an SQL literal.
 //!
 //! In a key of several columns, a value of variable length ends with `00 01`, and each zero byte in it is followed by
-//! `FF`. The last column needs neither. So no value is the prefix of another.
+//! `FF`. So no value is the prefix of another. The last column is stored unchanged.
 
 use crate::error::{Error, Result};
 
@@ -24,10 +24,10 @@ enum Form {
     Fixed(usize),
     /// The bytes of a `bytea`.
     Bytes,
-    /// The characters of a text whose collation compares bytes.
+    /// The bytes of a text whose collation sorts bytewise, such as `C`.
     Text,
-    /// The text form of any other type, in UTF-8.
-    Image,
+    /// The value's text form, in UTF-8. Used for all types that have no encoding of their own here.
+    AsText,
 }
 
 /// A column of the key, as the scan uses it.
@@ -74,22 +74,23 @@ fn form(column: &Column) -> Form {
         UUID => Form::Fixed(16),
         BYTEA => Form::Bytes,
         TEXT | VARCHAR | NAME if column.bytewise => Form::Text,
-        _ => Form::Image,
+        _ => Form::AsText,
     }
 }
 
 impl Order {
     pub fn of(shape: &Shape) -> Result<Self> {
         let part = |&index: &usize| {
-            let column =
-                shape.columns.get(index).ok_or_else(|| Error::bug("scan a table: its key names a missing column"))?;
+            let missing = || Error::bug("cannot scan a table: its key names a missing column");
+            let column = shape.columns.get(index).ok_or_else(missing)?;
             let form = form(column);
             let expression = match form {
-                Form::Image => format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text()),
+                Form::AsText => format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text()),
                 _ => ddl::quote(&column.name),
             };
-            // If rows are read as text, the cursor can reuse only the values of text types.
-            let extra = form == Form::Image || (!column.binary && form != Form::Text);
+            // The cursor needs binary values. If rows are read as text, only text types have the same bytes in both
+            // forms.
+            let extra = form == Form::AsText || (!column.binary && form != Form::Text);
             Ok(Part { column: index, oid: column.base_oid, form, expression, extra })
         };
         Ok(Self { parts: shape.key.iter().map(part).collect::<Result<_>>()? })
@@ -97,7 +98,7 @@ impl Order {
 
     /// Whether an index can deliver rows in this order. Otherwise the server sorts.
     pub fn is_indexed(&self) -> bool {
-        self.parts.iter().all(|part| part.form != Form::Image)
+        self.parts.iter().all(|part| part.form != Form::AsText)
     }
 
     /// Returns the list for `order by`. It also serves as a select list: it gives the columns of the key in the form of
@@ -147,10 +148,10 @@ impl Order {
     fn write<'f>(&self, out: &mut Vec<u8>, mut field: impl FnMut(&Part) -> Option<&'f [u8]>) -> Result<()> {
         let last = self.parts.len().saturating_sub(1);
         for (index, part) in self.parts.iter().enumerate() {
-            let bytes = field(part).ok_or_else(|| Error::corrupt("scan a table: a key column is null"))?;
+            let bytes = field(part).ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
             match part.form {
                 Form::Signed(width) | Form::Fixed(width) if bytes.len() != width => {
-                    return Err(Error::corrupt("scan a table: a key column does not have the length of its type"));
+                    return Err(Error::corrupt("cannot scan a table: a key column has the wrong length for its type"));
                 }
                 Form::Signed(_) => {
                     let start = out.len();
@@ -158,8 +159,8 @@ impl Order {
                     out[start] ^= 0x80;
                 }
                 Form::Fixed(_) => out.extend_from_slice(bytes),
-                Form::Bytes | Form::Text | Form::Image if index == last => out.extend_from_slice(bytes),
-                Form::Bytes | Form::Text | Form::Image => {
+                Form::Bytes | Form::Text | Form::AsText if index == last => out.extend_from_slice(bytes),
+                Form::Bytes | Form::Text | Form::AsText => {
                     for &byte in bytes {
                         out.push(byte);
                         if byte == 0 {
@@ -174,7 +175,7 @@ impl Order {
     }
 
     fn literals(&self, cursor: &[u8]) -> Result<Vec<String>> {
-        let broken = || Error::corrupt("resume a scan: the saved position does not belong to this table");
+        let broken = || Error::corrupt("cannot resume a scan: the saved position does not belong to this table");
         let mut rest = cursor;
         let mut literals = Vec::new();
         for (index, part) in self.parts.iter().enumerate() {
@@ -238,7 +239,7 @@ impl Part {
                 OID => format!("'{}'::pg_catalog.oid", u32::from_be_bytes(value.try_into().ok()?)),
                 _ => format!("'{}'::pg_catalog.uuid", hex(value)),
             },
-            Form::Bytes | Form::Image => format!("'\\x{}'::pg_catalog.bytea", hex(value)),
+            Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex(value)),
             Form::Text => {
                 let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
                 format!("{}::pg_catalog.text", ddl::literal(text))

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::error::{Error, Result};
@@ -11,13 +12,15 @@ use crate::model::{Batch, Op, Steps, Table};
 use super::super::ddl;
 use super::super::rowcodec::{self, Value};
 use super::super::shape::{Column, Shape};
+use super::super::writer::arrays::{Array, BufferPool, Parameter, RawValue};
+use super::super::writer::sql::Form;
 use super::copy::Fields;
 use super::order::Order;
 use super::range::Bounds;
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
 const FIRST_PAGE: usize = 256;
-/// LIMIT: rows of a page, so that very short rows do not make one answer very long.
+/// LIMIT: rows of a page. Without this limit, a page of very short rows could have too many of them.
 const PAGE: usize = 50_000;
 
 /// Says how to read one table: with which statements, and in which order.
@@ -32,7 +35,7 @@ pub struct Plan {
     /// Mean length of a row in a batch, in bytes; 0 if it is not known yet.
     row_bytes: AtomicUsize,
     /// The table that [`Plan::serves`] checked last.
-    asked: Mutex<Option<Arc<Table>>>,
+    last_checked: Mutex<Option<Arc<Table>>>,
 }
 
 /// A row's key and body, in buffers that are reused from row to row.
@@ -53,7 +56,7 @@ pub struct KeyCursor {
 impl Plan {
     pub fn new(shape: Shape) -> Result<Self> {
         if shape.key.is_empty() {
-            return Err(Error::config(format!("read table {:?}: it has no usable key", shape.full_name())));
+            return Err(Error::config(format!("cannot read table {:?}: it has no usable key", shape.full_name())));
         }
         let columns: Vec<_> = shape.columns.iter().map(select).collect();
         // Tables that inherit from this one are read separately; partitions are not.
@@ -64,7 +67,7 @@ impl Plan {
             from: format!("{only}{}", ddl::qualified(&shape.schema, &shape.name)),
             table: shape.table(),
             row_bytes: AtomicUsize::new(0),
-            asked: Mutex::default(),
+            last_checked: Mutex::default(),
             shape,
         })
     }
@@ -88,17 +91,18 @@ impl Plan {
         }
     }
 
-    /// Whether this plan reads all columns of `table`, which may come from another store. If false, the caller loads
-    /// the plan again, but only once: the next call for the same table returns true.
+    /// Whether this plan reads all columns of `table`, a definition that may come from another store. If not, the
+    /// caller reloads the plan. A repeated call with the same `table` always returns true, so that the caller reloads
+    /// only once.
     pub fn serves(&self, table: &Arc<Table>) -> Result<bool> {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
         }
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if asked.as_ref().is_some_and(|asked| Arc::ptr_eq(asked, table)) {
+        let mut last_checked = self.last_checked.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_checked.as_ref().is_some_and(|last| Arc::ptr_eq(last, table)) {
             return Ok(true);
         }
-        *asked = Some(Arc::clone(table));
+        *last_checked = Some(Arc::clone(table));
         // A table of another backend has no shape to compare.
         if table.shape.is_empty() {
             return Ok(true);
@@ -107,8 +111,8 @@ impl Plan {
         Ok(other.columns.iter().all(|column| self.shape.column(&column.name).is_some()))
     }
 
-    /// Returns the statement that reads the rows within `bounds` after the cursor `after`, in order, but at most `rows`
-    /// rows.
+    /// Returns the statement that reads the rows within `bounds` in scan order. It begins after the cursor `after`, and
+    /// reads at most `rows` rows.
     pub fn scan(&self, bounds: &Bounds, after: Option<&[u8]>, rows: Option<usize>) -> Result<String> {
         let condition = self.within(bounds, after)?;
         let mut list = self.columns.clone();
@@ -195,30 +199,21 @@ impl Plan {
     }
 
     /// Encodes `keys` as the array parameters of [`Plan::get`].
-    pub fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Vec<u8>>> {
-        let count =
-            i32::try_from(keys.len()).map_err(|_| Error::bug("get rows: more than two billion keys in one request"))?;
-        let mut arrays = Vec::new();
-        for column in self.key_columns() {
-            let element = if column.binary { column.base_oid } else { Type::TEXT.oid() };
-            let mut array = Vec::new();
-            // The header of a binary array: one dimension, no nulls, the type of the elements, their number, indexes
-            // from 1.
-            for number in [1, 0, element.cast_signed(), count, 1] {
-                array.extend_from_slice(&number.to_be_bytes());
-            }
-            arrays.push(array);
-        }
+    pub fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Parameter>> {
+        i32::try_from(keys.len()).map_err(|_| Error::bug("cannot get rows: a request has over two billion keys"))?;
+        let buffers = BufferPool::default();
+        let mut arrays: Vec<Array> = self.key_columns().map(|_| Array::new(&buffers)).collect();
         for key in keys {
             let mut columns = rowcodec::key_columns(&self.shape, key);
             for array in &mut arrays {
-                let column = columns.next().ok_or_else(|| Error::corrupt("get rows: a key has too few columns"))??;
-                let len = i32::try_from(column.len()).map_err(|_| Error::corrupt("get rows: a key is too long"))?;
-                array.extend_from_slice(&len.to_be_bytes());
-                array.extend_from_slice(column);
+                let column =
+                    columns.next().ok_or_else(|| Error::corrupt("cannot get rows: a key lacks a column"))??;
+                array.push(Value::Binary(column))?;
             }
         }
-        Ok(arrays)
+        let element = |column: &Column| if column.binary { column.base_oid } else { Type::TEXT.oid() };
+        let columns = arrays.into_iter().zip(self.key_columns());
+        Ok(columns.map(|(array, column)| array.finish(element(column), Form::Binary)).collect())
     }
 
     /// Appends a row of a scan to `batch`.
@@ -241,8 +236,8 @@ impl Plan {
         self.order.cursor_of_all(&field, &mut entry.cursor)?;
         let count = self.shape.key.len();
         for index in count..2 * count {
-            let column = field(index).ok_or_else(|| Error::corrupt("scan a table: a key column is null"))?;
-            rowcodec::push_key_column(&mut entry.key, column);
+            let column = field(index).ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
+            rowcodec::push_bytes(&mut entry.key, column);
         }
         Ok(entry)
     }
@@ -262,6 +257,11 @@ impl Plan {
         scratch.key.clear();
         rowcodec::key_of(&self.shape, &scratch.body, &mut scratch.key)
     }
+}
+
+/// Returns the raw bytes of column `column`; `None` if the value is null.
+pub fn field(row: &Row, column: usize) -> Option<&[u8]> {
+    row.try_get::<_, Option<RawValue<'_>>>(column).ok().flatten().map(|value| value.0)
 }
 
 /// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up

@@ -7,7 +7,7 @@
 use crate::error::{Error, Result};
 use crate::store;
 
-/// The name of Teleport's table in range names. In that layout the table itself has no name.
+/// The name of Teleport's table in range names. In the Teleport layout, `Table::name` is empty.
 const TELEPORT: &str = "kv";
 
 /// The bounds of a range within its table.
@@ -20,7 +20,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Returns the name of the range, which is a part of `table`.
+    /// Returns the name of this range of `table`.
     pub fn name(&self, table: &str) -> String {
         let table = if table.is_empty() { TELEPORT } else { table };
         let (from, to) = (self.from.as_deref().unwrap_or_default(), self.to.as_deref().unwrap_or_default());
@@ -33,7 +33,7 @@ impl Bounds {
     /// Corrupt if driftless did not make the name.
     pub fn parse(name: &str, teleport: bool) -> Result<(&str, Self)> {
         // The error does not repeat the name, because its bounds are keys.
-        let broken = || Error::corrupt("resume a scan: the checkpoint names a range that driftless cannot read");
+        let broken = || Error::corrupt("cannot resume a scan: the checkpoint has an invalid range name");
         let (table, bounds) = name.rsplit_once('/').ok_or_else(broken)?;
         let (from, to) = store::bounds(bounds).ok_or_else(broken)?;
         let bound = |cursor: Vec<u8>| Some(cursor).filter(|cursor| !cursor.is_empty());

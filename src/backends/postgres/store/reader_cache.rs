@@ -19,7 +19,7 @@ struct Open<T> {
     range: String,
     /// The position of the last row that was read.
     at: Position,
-    what: T,
+    reader: T,
 }
 
 impl<T> ReaderCache<T> {
@@ -33,16 +33,16 @@ impl<T> ReaderCache<T> {
         let index = all.iter().position(|open| open.range == range)?;
         let open = all.remove(index)?;
         // A reader at another position is dropped: its scan was abandoned.
-        (open.at == *after).then_some(open.what)
+        (open.at == *after).then_some(open.reader)
     }
 
     /// Keeps a reader for the next page of its range. `at` is the position of the last row that it has read.
-    pub fn keep(&self, range: &str, at: Position, what: T) {
+    pub fn keep(&self, range: &str, at: Position, reader: T) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() == MAX_READERS {
             all.pop_front();
         }
-        all.push_back(Open { range: range.to_owned(), at, what });
+        all.push_back(Open { range: range.to_owned(), at, reader });
     }
 
     /// Drops the reader of a range, because another scan of it begins.

@@ -5,9 +5,9 @@
 //! scan has a *run*: the remaining keys, without their rows, sorted once and held by the server in an SQL cursor. Each
 //! page then finds its rows by their keys, as they are when the page is requested.
 //!
-//! Invariant: a run belongs to one scan. It lacks rows that were added after it began. The source's stream brings those
-//! rows, if the caller has followed it since before the run began. So a scan that begins, or continues from another
-//! position, gets its own run.
+//! Invariant: a run belongs to one scan. A run lacks the keys that were added after it began. The source's stream
+//! brings those rows, if the caller has followed the stream since before the run began. So a scan that begins, or
+//! continues from another position, gets its own run.
 //!
 //! The SQL cursor is declared `with hold`: its keys are in memory and files of its session. Between pages it needs no
 //! lock, and no snapshot that would keep the server from removing dead rows.
@@ -19,17 +19,17 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, Position};
 use crate::store::Range;
 
-use super::plan::{KeyCursor, Plan, Scratch};
+use super::plan::{KeyCursor, Plan, Scratch, field};
 use super::range::Bounds;
 use super::sessions::{Lease, Sessions};
-use super::{DRAIN, PgStore, Raw, field};
+use super::{MAX_SKIPPED, PgStore};
 
 /// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
 /// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next
 /// scan of its range, or until the store is dropped.
 const IDLE: &str = "10min";
-/// LIMIT: rows of a page. With very short rows, a page could have many more. The server would then read the whole table
-/// instead of finding each row by its key.
+/// LIMIT: rows of a page. With many more keys in one query, the server would read the whole table instead of finding
+/// each row by its key.
 const ROWS: usize = 4096;
 
 /// The sorted keys of a range that come after one position.
@@ -92,7 +92,7 @@ impl PgStore {
         fill: usize,
     ) -> Result<Batch> {
         let Position::At { at: from, .. } = after else {
-            return Err(Error::bug("continue a scan: it has already ended"));
+            return Err(Error::bug("cannot continue a scan: it has already ended"));
         };
         let count = plan.page_rows(fill).min(ROWS);
         let held = match self.runs.take(&range.name, after) {
@@ -132,27 +132,29 @@ impl PgStore {
         }
         let keys: Vec<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
         let (sql, types) = plan.get(true);
-        let arrays: Vec<_> = plan.key_arrays(&keys)?.into_iter().map(Raw).collect();
+        let arrays = plan.key_arrays(&keys)?;
         let failed = |error| translate(&error, format_args!("read a page of table {:?}", plan.table.name));
         let mut lease = self.sessions.take().await?;
         lease.busy();
         let rows = lease.client().query_typed_raw(&sql, arrays.iter().zip(types)).await.map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let (before, table) = (batch.len(), batch.table(&plan.table));
-        let (mut scratch, mut passed, mut over) = (Scratch::default(), 0, 0);
+        let (mut scratch, mut passed, mut skipped) = (Scratch::default(), 0, 0);
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             if batch.len() > before && batch.bytes() >= most {
-                over += row.raw_size_bytes();
-                if over > DRAIN {
+                skipped += row.raw_size_bytes();
+                if skipped > MAX_SKIPPED {
                     return Ok(passed);
                 }
                 continue;
             }
             let number: i64 = row.try_get(plan.shape.columns.len()).map_err(failed)?;
             let number = usize::try_from(number).unwrap_or_default();
-            // During a load, a destination has no unique index yet, so a key and its number may come twice.
+            // During the first copy, a destination's table has no unique index yet, so a key and its number may come
+            // twice.
             let entry = entries.get(number.wrapping_sub(1)).filter(|_| number >= passed);
-            let entry = entry.ok_or_else(|| Error::bug("read a page: the rows are not in the requested order"))?;
+            let entry =
+                entry.ok_or_else(|| Error::bug("cannot read a page: the rows are not in the requested order"))?;
             plan.encode(|column| field(&row, column), &mut scratch)?;
             // For some types (`citext`) the server also finds a row whose key is spelled differently. That row was
             // written after the run began, so leave it out, like all newer rows.
@@ -162,6 +164,6 @@ impl PgStore {
             passed = number;
         }
         lease.idle();
-        Ok(if over == 0 { entries.len() } else { passed })
+        Ok(if skipped == 0 { entries.len() } else { passed })
     }
 }

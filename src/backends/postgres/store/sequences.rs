@@ -1,4 +1,4 @@
-//! Shows the sequences of a store's tables as rows: see [`sequence`].
+//! Presents the sequences of a store's tables as rows of a virtual table: see [`sequence`].
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ impl PgStore {
         let name = |key: &&[u8]| std::str::from_utf8(key).ok()?.parse().ok();
         let names: Vec<TableName> = keys.iter().filter_map(name).collect();
         let lease = self.sessions.take().await?;
-        let found = sequence::standing(lease.client(), &names).await?;
+        let found = sequence::read_states(lease.client(), &names).await?;
         let is_source = matches!(self.view, View::Source(..));
         let table = batch.table(&sequence::table());
         for name in names {

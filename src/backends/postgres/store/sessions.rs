@@ -1,7 +1,7 @@
 //! Keeps a pool of read-only sessions, all with the same view of the data.
 //!
 //! A session that was in use during an error is not reused. If a caller drops an answer before its end, another session
-//! terminates the query. Otherwise the server would finish a large read for nothing.
+//! terminates the query. Otherwise the server would finish a large query whose result is no longer needed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -57,7 +57,7 @@ impl Sessions {
     /// Takes a session from the pool. Waits until one is free.
     pub async fn take(&self) -> Result<Lease> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
-        let permit = permit.map_err(|_| Error::bug("open a session for reading: the pool of sessions is closed"))?;
+        let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
         let idle = std::iter::from_fn(|| self.0.idle.lock().unwrap_or_else(PoisonError::into_inner).pop())
             .find(|member| !member.client.is_closed());
         let member = match idle {
@@ -76,7 +76,7 @@ impl Sessions {
                 format!("begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'");
             // If this fails, the session that held the snapshot is gone, and the snapshot with it.
             client.batch_execute(&begin).await.map_err(|error| {
-                Error::transient("read from a snapshot: the server no longer has it")
+                Error::transient("cannot read from a snapshot: the server no longer has it")
                     .because(translate(&error, "use an exported snapshot"))
             })?;
         }

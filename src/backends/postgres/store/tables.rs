@@ -1,8 +1,8 @@
-//! Selects the tables of a source that a store shows.
+//! Selects the tables of a source that a store reads.
 //!
-//! Invariant: if a stream follows the source, the store shows only tables that the stream covers. Any other table would
+//! Invariant: if a stream follows the source, the store reads only tables that the stream covers. Any other table would
 //! be copied once, and silently become outdated with its next change. The result also lists the tables that cannot be
-//! shown, so that the caller can report them.
+//! replicated, so that the caller can report them.
 
 use tokio_postgres::Client;
 
@@ -13,12 +13,13 @@ use crate::backends::postgres::shape::Shape;
 use crate::error::{Error, Result};
 use crate::model::Table;
 
-/// Returns the tables of `scope` that a store shows. If a stream follows the source, `following` names its publication.
-/// The store then shows only tables that the publication has, or could have if it does not exist yet.
+/// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
+/// The result then has only published tables. If the publication does not exist yet, the result has the tables that
+/// could be published.
 ///
 /// # Errors
-/// Errors of [`catalog::find`]. In the Teleport layout, also for a table that cannot be shown.
-pub(super) async fn shown(client: &Client, scope: &Scope, need: Need, following: Option<&str>) -> Result<Found> {
+/// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
+pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, following: Option<&str>) -> Result<Found> {
     let need = if following.is_some() { Need::Tail } else { need };
     let mut found = catalog::find(client, scope, need).await?;
     if *scope == Scope::Teleport {
@@ -26,7 +27,7 @@ pub(super) async fn shown(client: &Client, scope: &Scope, need: Need, following:
     }
     let Some(name) = following else { return Ok(found) };
     if let Some(state) = publication::inspect(client, name).await? {
-        // Teleport's table is always shown: without it there is nothing to follow.
+        // Teleport's table is always included: without it there is nothing to follow.
         found.tables.retain(|shape| *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name));
         for shape in &mut found.tables {
             shape.published = state.fingerprint(&TableName::new(&shape.schema, &shape.name));
@@ -39,14 +40,16 @@ pub(super) async fn shown(client: &Client, scope: &Scope, need: Need, following:
 /// [`crate::store::Stamp::id`].
 pub(super) fn id(table: &Table) -> Option<String> {
     let oid = Shape::of(table).ok().map(|shape| shape.oid).filter(|oid| *oid != 0)?;
-    // Earlier releases did not quote names, so they could confuse this table with another one. The `q` makes the id
-    // differ from the one that they recorded. So after an upgrade, driftless compares the table with its copy once.
+    // Earlier releases did not quote names, so they could confuse a table whose name needs quotes with another table.
+    // The `q` makes the id differ from the one that they recorded. So after an upgrade, driftless compares the table
+    // with its copy once.
     let distinct = if table.name.contains('"') { "q" } else { "" };
     Some(format!("{oid}{distinct}"))
 }
 
-/// Returns the error for a table that the store does not show.
+/// Returns the error for a table that is not among the store's tables.
 pub(super) fn missing(table: &str) -> Error {
     let table = if table.is_empty() { "kv" } else { table };
-    Error::refused(format!("read table {table:?}: it does not exist, or the configuration no longer includes it"))
+    let what = format!("cannot read table {table:?}: it does not exist, or the configuration no longer includes it");
+    Error::refused(what)
 }

@@ -4,12 +4,12 @@
 //! commit record, or at a keepalive between two transactions. Each mark is later than the one before it. The ordinal of
 //! a position is the number of changes after the last mark, also across batches. A transaction that is read again gives
 //! the same changes in the same order. Nothing is allocated per change: bodies are copied once, from the read buffer
-//! into the arena.
+//! into the batch.
 
 use std::sync::Arc;
 
 use super::relations::{Followed, Relations};
-use super::sequences::{Read, SinkSequences, integer};
+use super::sequences::{Reading, SinkSequences, integer};
 use crate::backends::postgres::rowcodec::{self, Columns, Value};
 use crate::backends::postgres::sequence;
 use crate::backends::postgres::wire::Lsn;
@@ -20,15 +20,15 @@ use crate::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
 /// Turns messages into changes, and keeps the state of the stream between two messages.
 pub(super) struct Assembler {
     partition: PartitionId,
-    boundary: Position,
+    last_mark: Position,
     lsn: Lsn,
     ordinal: u64,
     /// The commit time of the open transaction, if there is one.
     open: Option<Micros>,
-    /// Whether the sink already has the first changes of the next transaction. Then no mark is set before that
-    /// transaction ends. Otherwise its changes would be counted from the new mark, and the sink would get the first
-    /// ones again.
-    within: bool,
+    /// Whether the stream resumes within a transaction, whose first changes the sink already has. If so, no mark is set
+    /// until that transaction ends. A new mark would renumber the transaction's changes, and the sink would get the
+    /// first ones again.
+    resumes_mid_transaction: bool,
     /// New values of sequences. They go into the batch before the next mark, as rows of `sequence_table`.
     sequences: SinkSequences,
     sequence_table: Arc<Table>,
@@ -43,11 +43,11 @@ impl Assembler {
         let lsn = Lsn::of(from)?;
         Ok(Self {
             partition,
-            boundary: lsn.map_or(Position::Start, Lsn::position),
+            last_mark: lsn.map_or(Position::Start, Lsn::position),
             lsn: lsn.unwrap_or_default(),
             ordinal: 0,
             open: None,
-            within: from.ordinal() > 0,
+            resumes_mid_transaction: from.ordinal() > 0,
             sequences: SinkSequences::default(),
             sequence_table: sequence::table(),
             key: Vec::new(),
@@ -63,7 +63,7 @@ impl Assembler {
 
     /// Begins a batch at the stream's current position.
     pub(super) fn begin(&self, batch: &mut Batch) {
-        let base = if self.ordinal > 0 { self.boundary.plus(self.ordinal) } else { self.boundary.clone() };
+        let base = if self.ordinal > 0 { self.last_mark.plus(self.ordinal) } else { self.last_mark.clone() };
         batch.begin(&self.partition, base, Steps::Ordinal);
     }
 
@@ -82,29 +82,29 @@ impl Assembler {
         }
         if self.ordinal > 0 {
             if end <= self.lsn {
-                return Err(out_of_order("a transaction arrived again after its end"));
+                return Err(out_of_order("the server sent a transaction that was already processed"));
             }
-            self.within = false;
+            self.resumes_mid_transaction = false;
         }
         self.mark(end, batch);
         Ok(())
     }
 
     /// Records that the log has no more changes before `end`. Does nothing while a transaction is open.
-    pub(super) fn quiet(&mut self, end: Lsn, batch: &mut Batch) {
+    pub(super) fn keepalive(&mut self, end: Lsn, batch: &mut Batch) {
         if self.open.is_none() {
             self.mark(end, batch);
         }
     }
 
-    /// Adds a reading of the sequences; `at` was the end of the WAL at that time. New values go into the batch before
-    /// the next mark.
-    pub(super) fn add_sequences(&mut self, at: Lsn, values: &[Read]) {
+    /// Adds values that were read from the source's sequences when the WAL ended at `at`. New values go into the batch
+    /// before the next mark.
+    pub(super) fn add_sequences(&mut self, at: Lsn, values: &[Reading]) {
         self.sequences.read(values, self.open.is_none() && self.lsn <= at);
     }
 
     fn mark(&mut self, end: Lsn, batch: &mut Batch) {
-        if end > self.lsn && !self.within {
+        if end > self.lsn && !self.resumes_mid_transaction {
             // Put sequence values after the transaction's changes. So the changes have the same ordinals if the
             // transaction is read again.
             for (name, value) in self.sequences.take_pending() {
@@ -112,9 +112,9 @@ impl Assembler {
                 batch.push(Op::Put, false, table, name.as_bytes(), value.to_string().as_bytes(), 0);
             }
             self.lsn = end;
-            self.boundary = end.position();
+            self.last_mark = end.position();
             self.ordinal = 0;
-            batch.mark(self.boundary.clone());
+            batch.mark(self.last_mark.clone());
         }
     }
 
@@ -126,17 +126,17 @@ impl Assembler {
         match message {
             Message::Insert { relation, new } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.insert(followed, *new, at, batch).map_err(|error| named(error, followed))?;
+                    self.insert(followed, *new, at, batch).map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Update { relation, old, new } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.update(followed, *old, *new, at, batch).map_err(|error| named(error, followed))?;
+                    self.update(followed, *old, *new, at, batch).map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Delete { relation, old } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.delete(followed, *old, at, batch).map_err(|error| named(error, followed))?;
+                    self.delete(followed, *old, at, batch).map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Truncate(oids) => {
@@ -155,12 +155,12 @@ impl Assembler {
 
     #[inline]
     fn insert(&mut self, followed: &Followed, new: Tuple<'_>, at: Micros, batch: &mut Batch) -> Result<()> {
-        if new.holes {
+        if new.has_omitted {
             return Err(Error::corrupt("an inserted row marks a column as unchanged"));
         }
         let mut space = Vec::new();
         let new = followed.normalize(new, &mut space)?;
-        cut_key(followed, new, &mut self.key)?;
+        encode_key(followed, new, &mut self.key)?;
         for serial in &followed.serials {
             if let Some(value) = Columns::of(new.body)?.nth(serial.column).transpose()?.and_then(integer) {
                 self.sequences.drawn(serial, value);
@@ -182,21 +182,22 @@ impl Assembler {
         let (mut new_space, mut old_space) = (Vec::new(), Vec::new());
         let new = followed.normalize(new, &mut new_space)?;
         let older = old.tuple().map(|older| followed.normalize(older, &mut old_space)).transpose()?;
-        let (mut body, mut holes) = (new.body, new.holes);
-        if let (true, Some(older)) = (holes, older) {
-            // An old key has nulls in all other columns, so it can supply only missing values of the key.
-            holes = fill(followed, older, new, matches!(old, Old::Row(_)), &mut self.body)?;
+        let (mut body, mut has_omitted) = (new.body, new.has_omitted);
+        if let (true, Some(older)) = (has_omitted, older) {
+            // If the server sent only the old key, all other columns of `older` are null. Then `older` can supply only
+            // missing values of key columns.
+            has_omitted = fill(followed, older, new, matches!(old, Old::Row(_)), &mut self.body)?;
             body = &self.body;
         }
-        let new = Tuple { body, columns: new.columns, holes };
-        cut_key(followed, new, &mut self.key)?;
+        let new = Tuple { body, columns: new.columns, has_omitted };
+        encode_key(followed, new, &mut self.key)?;
         let mut moved = false;
         if let Some(older) = older {
-            cut_key(followed, older, &mut self.old_key)?;
+            encode_key(followed, older, &mut self.old_key)?;
             moved = self.old_key != self.key;
         }
         let table = batch.table(&followed.table);
-        if moved && holes {
+        if moved && has_omitted {
             // The sink takes the missing values from the row with the old key, so the patch comes before the delete.
             batch.push_moved(Op::Patch, false, table, &self.key, body, Some(&self.old_key), at);
             batch.push(Op::Delete, false, table, &self.old_key, &[], at);
@@ -205,7 +206,7 @@ impl Assembler {
         if moved {
             batch.push(Op::Delete, false, table, &self.old_key, &[], at);
         }
-        let op = if holes { Op::Patch } else { Op::Put };
+        let op = if has_omitted { Op::Patch } else { Op::Put };
         batch.push(op, false, table, &self.key, body, at);
         Ok(())
     }
@@ -214,7 +215,7 @@ impl Assembler {
         let older = old.tuple().ok_or_else(|| Error::corrupt("a deleted row arrived without its key"))?;
         let mut space = Vec::new();
         let older = followed.normalize(older, &mut space)?;
-        cut_key(followed, older, &mut self.old_key)?;
+        encode_key(followed, older, &mut self.old_key)?;
         let table = batch.table(&followed.table);
         batch.push(Op::Delete, false, table, &self.old_key, &[], at);
         Ok(())
@@ -222,7 +223,7 @@ impl Assembler {
 }
 
 #[inline]
-fn cut_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn encode_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<()> {
     if usize::from(tuple.columns) != followed.shape.columns.len() {
         return Err(Error::corrupt("a row does not have as many columns as its table"));
     }
@@ -230,30 +231,30 @@ fn cut_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<(
     rowcodec::key_of(&followed.shape, tuple.body, out)
 }
 
-/// Writes `new` to `out`, and fills its missing values from the older row: every value if `all` is set, otherwise only
-/// key columns. Returns whether any value is still missing.
+/// Writes the row `new` to `out`, and takes the values that it lacks from the row `older`. Unless `all` is set, fills
+/// only key columns. Returns whether any value is still missing.
 fn fill(followed: &Followed, older: Tuple<'_>, new: Tuple<'_>, all: bool, out: &mut Vec<u8>) -> Result<bool> {
     let count = followed.shape.columns.len();
     let pairs = Columns::expect(new.body, count)?.zip(Columns::expect(older.body, count)?);
     out.clear();
     rowcodec::begin(out, count);
-    let mut holes = false;
+    let mut has_omitted = false;
     for (index, (value, older)) in pairs.enumerate() {
         let (mut value, older) = (value?, older?);
         if value == Value::Unchanged && (all || followed.shape.key.contains(&index)) {
             value = older;
         }
-        holes |= value == Value::Unchanged;
+        has_omitted |= value == Value::Unchanged;
         rowcodec::push(out, value);
     }
-    Ok(holes)
+    Ok(has_omitted)
 }
 
 fn out_of_order(what: &str) -> Error {
-    Error::corrupt(format!("read the PostgreSQL stream: {what}"))
+    Error::corrupt(format!("cannot read the PostgreSQL stream: {what}"))
 }
 
-fn named(error: Error, followed: &Followed) -> Error {
+fn in_table(error: Error, followed: &Followed) -> Error {
     error.during(format!("read a change of table {:?}", followed.shape.full_name()))
 }
 

@@ -89,7 +89,7 @@ impl Bench {
     }
 
     fn quiet(&mut self, end: u64) {
-        self.assembler.quiet(Lsn(end), &mut self.batch);
+        self.assembler.keepalive(Lsn(end), &mut self.batch);
     }
 
     /// Returns each change as `operation key body`, followed by `from` and the old key if there is one. Bodies look as
@@ -179,7 +179,7 @@ fn resumed_transaction_gets_no_mark_before_its_end() {
 
 #[test]
 fn sequence_values_are_sent_with_a_commit_or_keepalive() {
-    let read = |ahead| [Read { name: "public.s".into(), ahead, increment: 1 }];
+    let read = |ahead| [Reading { name: "public.s".into(), ahead, increment: 1 }];
     let mut bench = Bench::from(&position("@00000000/00000010"));
     bench.assembler.open(1).unwrap();
     bench.insert("1");

@@ -15,18 +15,18 @@ use crate::backends::postgres::wire::Lsn;
 use crate::error::{Error, Result};
 use crate::source::Fut;
 
-/// LIMIT: how long to wait for the commit of a schema change. With driftless as a synchronous standby, that commit
-/// waits for driftless.
-const COMMIT: Duration = Duration::from_secs(10);
+/// LIMIT: how long to wait for the commit of a schema change. The wait needs a limit: if driftless is a synchronous
+/// standby, that commit waits for driftless.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// LIMIT: pause between two checks of the locks on a table.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reads the source's catalog for the stream.
 pub(super) struct Catalog {
-    session: Arc<Held>,
-    /// The pending query for a table. A caller drops its future after a second, and a distant server may take longer.
-    /// So the next call continues the same query.
-    asked: Mutex<Option<(u32, Fut<'static, Option<Shape>>)>>,
+    session: Arc<SharedSession>,
+    /// The unfinished query for a table's definition, with the table's OID. The caller stops waiting after a second,
+    /// but a distant server may need longer. So the next call continues this query instead of starting a new one.
+    pending: Mutex<Option<(u32, Fut<'static, Option<Shape>>)>>,
     /// Which tables of the stream to replicate.
     scope: Scope,
     /// The stream's publication, and whether driftless may alter it.
@@ -37,12 +37,12 @@ pub(super) struct Catalog {
 }
 
 /// One session, opened again when it is lost.
-struct Held {
+struct SharedSession {
     endpoint: Endpoint,
     client: Mutex<Option<Client>>,
 }
 
-impl Held {
+impl SharedSession {
     /// Returns the session, and opens a new one if the old one is gone.
     async fn get(&self) -> Result<MappedMutexGuard<'_, Client>> {
         let mut held = self.client.lock().await;
@@ -50,7 +50,7 @@ impl Held {
             *held = Some(self.endpoint.session(&Session::ADMIN).await?);
         }
         MutexGuard::try_map(held, Option::as_mut)
-            .map_err(|_| Error::bug("a session is missing right after it was opened"))
+            .map_err(|_| Error::bug("cannot read the catalog: the session that was just opened is missing"))
     }
 }
 
@@ -65,8 +65,8 @@ impl Catalog {
         binary: bool,
         tables: Vec<Shape>,
     ) -> Self {
-        let session = Arc::new(Held { endpoint, client: Mutex::new(Some(client)) });
-        Self { session, asked: Mutex::default(), scope, publication, binary, tables }
+        let session = Arc::new(SharedSession { endpoint, client: Mutex::new(Some(client)) });
+        Self { session, pending: Mutex::default(), scope, publication, binary, tables }
     }
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
@@ -85,14 +85,14 @@ impl Catalog {
     }
 }
 
-/// Waits until no transaction alters the table `oid`, but at most [`COMMIT`]. The server sends a transaction as soon as
-/// its commit is in the log. A moment later, or when a synchronous standby has confirmed it, the transaction becomes
-/// visible in the catalog and releases its locks.
+/// Waits until no transaction alters the table `oid`, but at most [`COMMIT_TIMEOUT`]. The server sends a transaction as
+/// soon as its commit is in the log. The transaction becomes visible in the catalog, and releases its locks, only a
+/// moment later. With a synchronous standby, that happens after the standby has confirmed the commit.
 async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
     let sql = "select pg_catalog.count(*) from pg_catalog.pg_locks \
          where relation = $1 and mode = 'AccessExclusiveLock' and granted";
     let begun = Instant::now();
-    while begun.elapsed() < COMMIT {
+    while begun.elapsed() < COMMIT_TIMEOUT {
         let locks: Result<i64, _> = client.query_one_scalar(sql, &[&oid]).await;
         if locks.map_err(|error| translate(&error, "ask PostgreSQL for the locks of a table"))? == 0 {
             break;
@@ -105,18 +105,18 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
 impl Definitions for Catalog {
     fn shape(&self, oid: u32) -> Fut<'_, Option<Shape>> {
         Box::pin(async move {
-            let mut asked = self.asked.lock().await;
-            if asked.as_ref().is_some_and(|(other, _)| *other != oid) {
-                *asked = None;
+            let mut pending = self.pending.lock().await;
+            if pending.as_ref().is_some_and(|(other, _)| *other != oid) {
+                *pending = None;
             }
-            let (_, answer) = asked.get_or_insert_with(|| (oid, self.read(oid)));
+            let (_, answer) = pending.get_or_insert_with(|| (oid, self.read(oid)));
             let answer = answer.await;
-            *asked = None;
+            *pending = None;
             answer
         })
     }
 
-    fn opened(&self, oid: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, oid: u32) -> Option<&Shape> {
         self.tables.iter().find(|shape| shape.oid == oid)
     }
 
@@ -150,9 +150,9 @@ impl Definitions for Catalog {
         })
     }
 
-    fn takes(&self, schema: &str, name: &str) -> bool {
+    fn is_replicated(&self, schema: &str, name: &str) -> bool {
         // `tables` also has tables that match no pattern: Teleport's, and those that inherit from a matching table.
-        matches!(&self.scope, Scope::Raw(patterns) if catalog::means(patterns, schema, name))
+        matches!(&self.scope, Scope::Raw(patterns) if catalog::covers(patterns, schema, name))
             || self.tables.iter().any(|table| table.schema == schema && table.name == name)
     }
 }

@@ -6,7 +6,7 @@
 //! wait. The receiver still answers the server.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
@@ -14,10 +14,11 @@ use crate::backends::postgres::wire::Lsn;
 use crate::error::{Error, Fault};
 
 /// Size of a read buffer.
-/// LIMIT: large enough to make hand-overs and system calls cheap, small beside `memory`, which is at least 16 MiB.
+/// LIMIT: large enough to make hand-overs and system calls cheap, and small compared with `memory`, which is at least
+/// 16 MiB.
 pub(super) const CHUNK: usize = 128 << 10;
-/// Bytes that may wait for the tail.
-/// LIMIT: four buffers keep both sides busy. A larger frame still passes when nothing else waits.
+/// Bytes of frames that may be queued for the tail.
+/// LIMIT: four buffers keep both sides busy. A larger frame is still accepted if the queue is empty.
 const WAITING: usize = 4 * CHUNK;
 
 /// Why the connection ended.
@@ -46,7 +47,7 @@ struct State {
     /// The position up to which the server may forget everything.
     released: Lsn,
     /// The highest position that `Source::head` has returned. Its caller may be waiting for the tail to reach it.
-    wanted: Lsn,
+    awaited: Lsn,
     /// The position that the tail has reached.
     reached: Lsn,
 }
@@ -63,13 +64,14 @@ pub(super) struct Link {
 
 impl Link {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        super::lock(&self.state)
     }
 
     // The receiver's side.
 
     /// Hands the whole frames at the beginning of `buf` to the tail, if the tail waits for them or the buffer is
-    /// `full`. The rest moves to another buffer. Returns false if the frames must stay.
+    /// `full`. `whole` is the length of these frames; `buf` keeps the bytes after them. Returns false if nothing was
+    /// handed over.
     pub(super) fn offer(&self, buf: &mut Vec<u8>, whole: usize, full: bool) -> bool {
         let mut state = self.state();
         let room = state.full.is_empty() || state.waiting + whole <= WAITING;
@@ -113,7 +115,7 @@ impl Link {
         self.state().close_requested
     }
 
-    /// Whether the tail still takes frames, and the connection may still bring some.
+    /// Whether the stream is still open: the connection has not ended, and no close was requested.
     pub(super) fn is_followed(&self) -> bool {
         let state = self.state();
         !(state.close_requested || state.ended || state.closed)
@@ -130,9 +132,9 @@ impl Link {
     }
 
     /// Whether a caller waits for a position that the tail has not reached.
-    pub(super) fn is_wanted(&self) -> bool {
+    pub(super) fn is_awaited(&self) -> bool {
         let state = self.state();
-        state.wanted > state.reached
+        state.awaited > state.reached
     }
 
     /// Records that the server failed with an internal error, probably because it cannot decode an open transaction.
@@ -153,7 +155,7 @@ impl Link {
         let mut state = self.state();
         let frames = state.full.pop_front();
         if frames.is_none() && state.ended {
-            let gone = || End::Failed(Error::transient("read the PostgreSQL stream: the connection has ended"));
+            let gone = || End::Failed(Error::transient("cannot read the PostgreSQL stream: the connection has ended"));
             return Some(Err(state.end.take().unwrap_or_else(gone)));
         }
         match &frames {
@@ -216,9 +218,9 @@ impl Link {
     // The source's side.
 
     /// Asks the receiver to query the server's position more often, until the tail reaches `lsn`.
-    pub(super) fn want(&self, lsn: Lsn) {
+    pub(super) fn hurry_to(&self, lsn: Lsn) {
         let mut state = self.state();
-        state.wanted = state.wanted.max(lsn);
+        state.awaited = state.awaited.max(lsn);
         drop(state);
         self.for_receiver.notify_one();
     }

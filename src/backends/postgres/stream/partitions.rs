@@ -2,12 +2,12 @@
 //!
 //! The stream names the root table in each change of a partition's rows. A newly attached partition may already hold
 //! rows, which the replica lacks: that is a gap. A dropped or detached partition takes its rows with it, so the replica
-//! keeps too many. driftless only logs that: applications drop old partitions every day, and after a gap driftless
-//! compares all tables.
+//! keeps too many. driftless only logs that: applications drop old partitions every day, and a gap would make driftless
+//! compare all tables each time.
 //!
 //! Invariant: the stream brings all rows that were written after the partition was attached. So a table that was
-//! created as a partition, or attached empty, causes no gap, however many rows it holds when driftless first sees it.
-//! Partitions that are attached or removed while driftless is stopped are not found.
+//! created as a partition, or was attached empty, causes no gap. That is true even if it holds rows by the time
+//! driftless first sees it. Partitions that are attached or removed while driftless is stopped are not found.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub(super) async fn read(client: &Client, tables: &[Shape]) -> Result<Partitions
 
 /// Returns the tables to which partitions with rows were attached. `known` holds the partitions of the last pin, and
 /// those that were attached empty after it. If `known` is `None`, sets it to the present partitions.
-pub(super) async fn look(client: &Client, tables: &[Shape], known: &mut Option<Partitions>) -> Result<Vec<TableName>> {
+pub(super) async fn diff(client: &Client, tables: &[Shape], known: &mut Option<Partitions>) -> Result<Vec<TableName>> {
     let now = read(client, tables).await?;
     let Some(known) = known else {
         *known = Some(now);
@@ -61,15 +61,15 @@ pub(super) async fn look(client: &Client, tables: &[Shape], known: &mut Option<P
                  `driftless verify --repair`"
             );
         }
-        let mut moved = false;
+        let mut has_new_rows = false;
         for partition in only_in(&now, known) {
             if brought_rows(client, partition).await? {
-                moved = true;
+                has_new_rows = true;
             } else {
                 known.insert(partition, table.oid);
             }
         }
-        if moved {
+        if has_new_rows {
             attached.push(TableName::new(&table.schema, &table.name));
         }
     }
@@ -93,14 +93,15 @@ async fn brought_rows(client: &Client, partition: u32) -> Result<bool> {
         // The partition was removed meanwhile. The next check reports that.
         let Some(row) = client.query_opt(sql, &[&partition]).await? else { return Ok(false) };
         let table = TableName::new(row.try_get::<_, String>(0)?, row.try_get::<_, String>(1)?);
-        let (holds, readable, made_so): (bool, bool, bool) = (row.try_get(2)?, row.try_get(3)?, row.try_get(4)?);
-        if !holds || !readable {
-            return Ok(holds && !made_so);
+        let (has_rows, readable): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
+        let created_attached: bool = row.try_get(4)?;
+        if !has_rows || !readable {
+            return Ok(has_rows && !created_attached);
         }
         let (tx, step): (String, String) = (row.try_get(5)?, row.try_get(6)?);
         // If one transaction created and attached the partition, only that transaction can have written older rows. A
         // row that was frozen long ago may have a negative age.
-        let older = match made_so {
+        let older = match created_attached {
             true => String::new(),
             false => format!("or pg_catalog.age(xmin) not between 0 and pg_catalog.age('{tx}'::xid)"),
         };

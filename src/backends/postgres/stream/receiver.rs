@@ -1,9 +1,9 @@
 //! Owns a replication connection in a task, which reads from the server, answers it, and ends with the connection.
 //!
 //! Invariant: the receiver reports to the server in time, whatever the tail does. If the tail takes no frames, the
-//! receiver stops reading, but not reporting. The receiver understands frames only as far as it must (complete or not,
-//! keepalive, error), and deliberately knows no message of the output plugin. The durable position that it reports is
-//! what the tail released, never what it merely received or what a keepalive said.
+//! receiver stops reading, but not reporting. The receiver only finds the ends of frames, and recognizes keepalives and
+//! errors. It deliberately parses no message of the output plugin. It reports as durable only the position that the
+//! tail has released, never a position that it merely received.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -37,13 +37,13 @@ pub(super) struct Plan {
     pub(super) max_frame: usize,
 }
 
-/// LIMIT: longest time between two reports, so that `pg_stat_replication` stays useful. If the server's timeout is
-/// short, a third of that timeout counts instead.
+/// LIMIT: longest time between two reports, so that `pg_stat_replication` stays useful. If a third of
+/// `wal_sender_timeout` is shorter, the receiver uses that interval instead.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: interval of reports about released positions. Ten a second let the server remove old log soon enough.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// LIMIT: how often to ask for the server's position while a caller waits for it. Each request is one short message.
-const ASK_WANTED: Duration = Duration::from_millis(20);
+const ASK_AWAITED: Duration = Duration::from_millis(20);
 /// LIMIT: how often to ask for the server's position while the stream is idle.
 const ASK_IDLE: Duration = Duration::from_millis(500);
 /// LIMIT: the timeout that the receiver uses if `wal_sender_timeout` is 0.
@@ -55,7 +55,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`SMALL_READ`]. Under load the server sends each row in a packet of its own, and one read for each would cost more
 /// than all other work.
 const BURST_READS: u32 = 64;
-/// LIMIT: the pause before a read. It delays a change by no more than this. The runtime's clock has no shorter pause.
+/// LIMIT: the pause before a read. It delays a change by no more than this. The runtime's timer cannot pause for less.
 const READ_PAUSE: Duration = Duration::from_millis(1);
 /// LIMIT: if a read after a pause returns fewer bytes than this, the receiver stops pausing.
 const SMALL_READ: usize = 8 << 10;
@@ -124,7 +124,7 @@ struct Receiver<T> {
     /// The position that was last reported as durable.
     reported: Lsn,
     /// Whether the server has asked for a status report.
-    answer: bool,
+    reply_requested: bool,
     last_report: Instant,
     last_request: Instant,
     last_read: Instant,
@@ -143,14 +143,14 @@ impl<T: Io> Receiver<T> {
             buf,
             whole: 0,
             reported: Lsn::INVALID,
-            answer: false,
+            reply_requested: false,
             last_report: now,
             last_request: now,
             last_read: now,
         }
     }
 
-    /// Sends the statement that starts the stream, and waits until the server starts to copy.
+    /// Sends the statement that starts the stream, and waits for the server's CopyBothResponse.
     async fn begin(&mut self) -> Result<()> {
         let mut query = bytes::BytesMut::new();
         postgres_protocol::message::frontend::query(&self.plan.statement(), &mut query)
@@ -186,9 +186,9 @@ impl<T: Io> Receiver<T> {
     }
 
     async fn follow(&mut self) -> Result<(), End> {
-        // Frames may have arrived together with the start of the copy.
+        // Frames may have arrived together with the CopyBothResponse.
         self.scan_frames()?;
-        let (mut flow, mut more) = (0, false);
+        let (mut quick_reads, mut more) = (0, false);
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             if self.link.close_requested() {
@@ -197,7 +197,7 @@ impl<T: Io> Receiver<T> {
             let room = self.make_room();
             let now = Instant::now();
             self.report(now, room).await.map_err(End::Failed)?;
-            if flow == BURST_READS && room && !more {
+            if quick_reads == BURST_READS && room && !more {
                 tokio::time::sleep(READ_PAUSE).await;
             }
             alarm.as_mut().reset(self.next_alarm(room));
@@ -207,11 +207,11 @@ impl<T: Io> Receiver<T> {
                     let read = read.map_err(End::Failed)?;
                     self.scan_frames()?;
                     more = read >= LARGE_READ;
-                    flow = match flow {
+                    quick_reads = match quick_reads {
                         // Little data after a pause: the load is over.
                         BURST_READS.. if read < SMALL_READ => 0,
                         BURST_READS.. => BURST_READS,
-                        _ if now.elapsed() < READ_PAUSE => flow + 1,
+                        _ if now.elapsed() < READ_PAUSE => quick_reads + 1,
                         _ => 0,
                     };
                 }
@@ -241,12 +241,12 @@ impl<T: Io> Receiver<T> {
 
     async fn read(&mut self) -> Result<usize> {
         match self.io.read_buf(&mut self.buf).await {
-            Ok(0) => Err(Error::transient("read the PostgreSQL stream: the server has closed the connection")),
+            Ok(0) => Err(interrupted("the server has closed the connection")),
             Ok(read) => {
                 self.last_read = Instant::now();
                 Ok(read)
             }
-            Err(error) => Err(Error::transient("read the PostgreSQL stream: the connection is lost").because(error)),
+            Err(error) => Err(interrupted("the connection is lost").because(error)),
         }
     }
 
@@ -259,7 +259,7 @@ impl<T: Io> Receiver<T> {
                 Frame::Data { start, .. } => self.received = self.received.max(start),
                 Frame::Keepalive { end, reply } => {
                     self.received = self.received.max(end);
-                    self.answer |= reply;
+                    self.reply_requested |= reply;
                 }
                 Frame::Error(body) => {
                     let error = ServerError::parse(body);
@@ -269,8 +269,7 @@ impl<T: Io> Receiver<T> {
                     return Err(End::Failed(refused(&error).during("read the PostgreSQL stream")));
                 }
                 Frame::Done | Frame::Other(b'C' | b'Z') => {
-                    let why = "read the PostgreSQL stream: the server has ended it, probably because it shuts down";
-                    return Err(End::Failed(Error::transient(why)));
+                    return Err(End::Failed(interrupted("the server has ended it and is probably shutting down")));
                 }
                 Frame::Began | Frame::Other(_) => {}
             }
@@ -291,26 +290,25 @@ impl<T: Io> Receiver<T> {
     /// interval has passed, or driftless needs the server's position.
     async fn report(&mut self, now: Instant, reading: bool) -> Result<()> {
         if reading && now.duration_since(self.last_read) > self.plan.silence_timeout() {
-            return Err(Error::transient(format!(
-                "read the PostgreSQL stream: the server has been silent for {} s although it was asked to answer",
-                self.plan.silence_timeout().as_secs_f32()
-            )));
+            let seconds = self.plan.silence_timeout().as_secs_f32();
+            let why = format!("the server has been silent for {seconds} s although it was asked to answer");
+            return Err(interrupted(&why));
         }
         if !reading {
-            // While driftless does not read, the server's silence means nothing.
+            // Time in which the receiver does not read must not count as silence of the server.
             self.last_read = now;
         }
         let durable = self.link.released();
         let ask = now >= self.next_request();
         let quiet = now.duration_since(self.last_report);
         let moved = durable > self.reported && quiet >= RELEASE_INTERVAL;
-        if !(self.answer || ask || moved || quiet >= self.plan.interval()) {
+        if !(self.reply_requested || ask || moved || quiet >= self.plan.interval()) {
             return Ok(());
         }
         let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let clock = i64::try_from(clock.as_micros()).unwrap_or(i64::MAX);
         self.send(&frames::status(self.received, durable, clock, ask)).await?;
-        self.answer = false;
+        self.reply_requested = false;
         self.reported = durable;
         self.last_report = now;
         if ask {
@@ -321,8 +319,8 @@ impl<T: Io> Receiver<T> {
 
     fn next_request(&self) -> Instant {
         let idle = self.last_read.max(self.last_request) + ASK_IDLE;
-        match self.link.is_wanted() && self.link.is_idle() {
-            true => idle.min(self.last_request + ASK_WANTED),
+        match self.link.is_awaited() && self.link.is_idle() {
+            true => idle.min(self.last_request + ASK_AWAITED),
             false => idle,
         }
     }
@@ -340,23 +338,18 @@ impl<T: Io> Receiver<T> {
             self.io.write_all(bytes).await?;
             self.io.flush().await
         };
-        match tokio::time::timeout(self.plan.silence_timeout(), sent).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => {
-                Err(Error::transient("write to the PostgreSQL server: the connection is lost").because(error))
-            }
-            Err(_) => {
-                Err(Error::transient("write to the PostgreSQL server: it has stopped reading from the connection"))
-            }
-        }
+        let failed = |why: &str| Error::transient(format!("cannot write to the PostgreSQL server: {why}"));
+        let sent = tokio::time::timeout(self.plan.silence_timeout(), sent).await;
+        let sent = sent.map_err(|_| failed("it has stopped reading from the connection"))?;
+        sent.map_err(|error| failed("the connection is lost").because(error))
     }
 
-    /// Reports the last released position and ends the copy as the protocol demands, so that the slot is free when this
-    /// returns.
+    /// Reports the last released position and ends the stream as the protocol demands, so that the slot is free when
+    /// this returns.
     async fn close(&mut self) -> Result<()> {
         self.send(&frames::status(self.received, self.link.released(), frames::EPOCH_MICROS, false)).await?;
         self.send(&frames::COPY_DONE).await?;
-        // Drop frames until the server also ends the copy. `scan_frames` fails at that message.
+        // Drop frames until the server also sends CopyDone. `scan_frames` fails at that message.
         while self.scan_frames().is_ok() {
             self.buf.drain(..self.whole);
             self.whole = 0;
@@ -374,7 +367,12 @@ impl<T: Io> Receiver<T> {
     }
 }
 
-/// Translates the server's error about a stream. The fault decides the reaction. Codes: appendix A of the manual.
+fn interrupted(why: &str) -> Error {
+    Error::transient(format!("cannot read the PostgreSQL stream: {why}"))
+}
+
+/// Converts the server's error about a stream into an error whose [`Fault`] tells the engine how to react. Appendix A
+/// of PostgreSQL's manual lists the codes.
 fn refused(error: &ServerError) -> Error {
     let about = |what| error.message.contains(what);
     let (fault, advice) = match error.code.as_str() {

@@ -124,7 +124,7 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
     let (mut server, link) = begun(Duration::from_secs(60)).await;
     let asks = |status: &[u8]| status[38] == 1;
     while !asks(&message(&mut server).await) {}
-    link.want(Lsn(0x99));
+    link.hurry_to(Lsn(0x99));
     let wanted = Instant::now();
     for _ in 0..20 {
         while !asks(&message(&mut server).await) {}
@@ -163,7 +163,7 @@ async fn earlier_frames_are_delivered_before_an_error() {
     let error = b"E\0\0\0\x18SFATAL\0C57P01\0Mbye\0\0";
     let ends: [(&[u8], Fault, &str); 4] = [
         (error, Fault::Transient, "bye (SQLSTATE 57P01)"),
-        (b"c\0\0\0\x04", Fault::Transient, "shuts down"),
+        (b"c\0\0\0\x04", Fault::Transient, "shutting down"),
         (b"d\0\0\0\x05?", Fault::Corrupt, "broken frame"),
         (b"d\0\0\0\x00", Fault::Corrupt, "impossible length"),
     ];

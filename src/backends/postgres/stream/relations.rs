@@ -3,11 +3,11 @@
 //! The stream describes a table's columns at the stream's current position. The catalog knows everything about the
 //! table, but only as it is now. Invariant: a body (an encoded row) has the columns of its table's shape. The stream
 //! handles a change of the table as follows:
-//! - A new column is followed.
+//! - A new column is replicated.
 //! - A changed key stops the stream with an error. The sink still uses the old key, and could overwrite one row with
 //!   another. A column that was dropped, renamed or given another type also stops the stream.
 //! - A table that has lost its key leaves the stream; the others continue.
-//! - A renamed table is a gap. So is a column for which the stream lacks values.
+//! - A renamed table causes a gap, which a resync corrects. So does a column whose values are missing in the stream.
 //!
 //! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
 //! compares the destination's tables with the source's.
@@ -33,7 +33,7 @@ pub(super) trait Definitions: Send + Sync {
     /// this table continues the same query.
     fn shape(&self, oid: u32) -> Fut<'_, Option<Shape>>;
     /// Returns the table as it was when the stream was opened, if it existed then.
-    fn opened(&self, oid: u32) -> Option<&Shape>;
+    fn shape_at_open(&self, oid: u32) -> Option<&Shape>;
     /// Takes the table `oid`, which has lost its key, out of the publication.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ pub(super) trait Definitions: Send + Sync {
     /// Returns the present values of the replicated sequences, and the end of the log just before they were read.
     fn sequences(&self) -> Fut<'_, (Lsn, Sequences)>;
     /// Whether the table is replicated. A publication that driftless did not create may have more tables.
-    fn takes(&self, schema: &str, name: &str) -> bool;
+    fn is_replicated(&self, schema: &str, name: &str) -> bool;
 }
 
 /// A table whose changes are followed.
@@ -82,7 +82,7 @@ impl Relations {
         match self.0.get(&oid) {
             Some(known) => Ok(known.as_ref()),
             None => Err(Error::corrupt(
-                "read the PostgreSQL stream: the server sent a change of a table that it has not described",
+                "cannot read the PostgreSQL stream: the server sent a change of a table that it has not described",
             )),
         }
     }
@@ -104,18 +104,18 @@ impl Relations {
     pub(super) async fn describe(&mut self, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
         let before = self.0.get(&relation.oid).and_then(Option::as_ref);
         let (schema, table) = name_at_the_sink(relation, before, definitions).await?;
-        if !definitions.takes(&schema, &table) {
+        if !definitions.is_replicated(&schema, &table) {
             self.0.insert(relation.oid, None);
             return Ok(());
         }
         let name = name::text(&schema, &table);
         let named = |error: Error| error.during(format!("follow table {name:?}"));
-        if !is_identified(relation) {
+        if !has_replica_identity(relation) {
             return self.leave_out(relation.oid, definitions).await.map_err(named);
         }
         if let Some(before) = before {
-            left_out(&before.shape, relation, definitions).await.map_err(named)?;
-            unfollowable(&before.shape, relation).map_err(named)?;
+            refuse_missing_values(&before.shape, relation, definitions).await.map_err(named)?;
+            refuse_altered(&before.shape, relation).map_err(named)?;
         }
         let same = before.is_some_and(|before| before.shape.columns.len() == relation.columns().count());
         // With REPLICA IDENTITY FULL, the description does not show the key, so look it up.
@@ -132,15 +132,15 @@ impl Relations {
             }
             Err(error) => return Err(error),
             Ok(None) => {
-                let what = "it was dropped at the source: if that was intended, remove it from `tables` and start \
+                let what = "it was dropped at the source; if that was intended, remove it from `tables` and start \
                             again; its rows stay at the destination";
                 return Err(named(Error::config(what)));
             }
         };
         // The destination identifies rows by the key that the table had when the stream was opened.
-        let known = before.map(|before| &before.shape).or_else(|| definitions.opened(relation.oid));
+        let known = before.map(|before| &before.shape).or_else(|| definitions.shape_at_open(relation.oid));
         if known.is_some_and(|known| key(known) != key(&now)) {
-            return Err(named(another_key(&key(&now))));
+            return Err(named(key_changed(&key(&now))));
         }
         if same {
             return Ok(());
@@ -159,7 +159,7 @@ impl Relations {
         Ok(())
     }
 
-    /// Stops following a table that has lost its key. When the table has a key again, a resync brings it back.
+    /// Stops following a table that has lost its key. When the table has a key again, a resync copies it again.
     async fn leave_out(&mut self, oid: u32, definitions: &dyn Definitions) -> Result<()> {
         definitions.withdraw(oid).await?;
         self.0.insert(oid, None);
@@ -168,12 +168,12 @@ impl Relations {
 }
 
 /// Returns the table `oid` as it is now; `None` if it no longer exists or can no longer be replicated.
-async fn present(oid: u32, definitions: &dyn Definitions) -> Result<Option<Shape>> {
+async fn current_shape(oid: u32, definitions: &dyn Definitions) -> Result<Option<Shape>> {
     definitions.shape(oid).await.or_else(|error| if error.fault() == Fault::Config { Ok(None) } else { Err(error) })
 }
 
-/// Returns a table's schema and name at the sink: those that it had at the source when the stream was opened. Changes
-/// from before a rename carry the older name.
+/// Returns a table's schema and name at the sink: those that it had at the source when the stream was opened.
+/// `relation` may have an older name, if it describes changes from before a rename.
 ///
 /// # Errors
 /// PositionLost if the table was renamed since the stream was opened.
@@ -183,14 +183,15 @@ async fn name_at_the_sink(
     definitions: &dyn Definitions,
 ) -> Result<(String, String)> {
     let schema = if relation.schema.is_empty() { "pg_catalog" } else { relation.schema };
-    let known = definitions.opened(relation.oid).or_else(|| before.map(|before| &before.shape));
+    let known = definitions.shape_at_open(relation.oid).or_else(|| before.map(|before| &before.shape));
     let Some(known) = known.filter(|known| (&*known.schema, &*known.name) != (schema, relation.name)) else {
         return Ok((schema.to_owned(), relation.name.to_owned()));
     };
-    let now = present(relation.oid, definitions).await?;
+    let now = current_shape(relation.oid, definitions).await?;
     if now.is_some_and(|now| now.full_name() != known.full_name()) {
         return Err(Error::position_lost(format!(
-            "follow table {:?}: it was renamed to {:?} at the source: driftless copies it again under the new name",
+            "cannot follow table {:?}: it was renamed to {:?} at the source; driftless copies it again under the \
+             new name",
             known.full_name(),
             name::text(schema, relation.name)
         )));
@@ -198,52 +199,51 @@ async fn name_at_the_sink(
     Ok((known.schema.clone(), known.name.clone()))
 }
 
-/// Fails if the description lacks a column that the source still has, or has the column out of order. Possible causes:
-/// the publication leaves the column out, the column was dropped and added again, or two columns have swapped names.
-async fn left_out(before: &Shape, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
+/// Fails if the stream's description of a table omits a column that the source still has, or lists it out of order.
+/// Possible causes: the publication leaves the column out, the column was dropped and added again, or two columns have
+/// swapped names.
+async fn refuse_missing_values(before: &Shape, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
     let mut rest = relation.columns();
     let Some(column) = before.columns.iter().find(|column| !rest.any(|now| now.name == column.name)) else {
         return Ok(());
     };
-    let now = present(relation.oid, definitions).await?;
+    let now = current_shape(relation.oid, definitions).await?;
     if now.is_none_or(|now| now.column(&column.name).is_none()) {
         return Ok(());
     }
     Err(Error::position_lost(format!(
         "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of its \
-         values: a resync corrects the copy",
+         values; a resync corrects the copy",
         column.name
     )))
 }
 
-const ACT: &str = "make the same change at the destination, then start again";
+const ADVICE: &str = "make the same change at the destination, then start again";
 
-/// Fails if an operator must repeat the table's change at the destination.
-fn unfollowable(before: &Shape, relation: &Relation<'_>) -> Result<()> {
+/// Fails if the table's columns or key were changed in a way that an operator must repeat at the destination.
+fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
     // New columns come last, or anywhere if the publication has a column list. The older columns keep their order.
     let mut rest = relation.columns();
     for column in &before.columns {
         let Some(now) = rest.find(|now| now.name == column.name) else {
             return Err(Error::config(format!(
-                "its column {:?} was dropped, renamed or made a generated column at the source: {ACT}",
+                "its column {:?} was dropped, renamed or made a generated column at the source; {ADVICE}",
                 column.name
             )));
         };
         if (now.type_oid, now.typmod) != (column.type_oid, column.typmod) {
-            return Err(Error::config(format!(
-                "the type of its column {:?} was changed at the source: {ACT}",
-                column.name
-            )));
+            let what = format!("the type of its column {:?} was changed at the source; {ADVICE}", column.name);
+            return Err(Error::config(what));
         }
     }
     match is_keyed_by(before, relation) {
         true => Ok(()),
-        false => Err(another_key(&relation.columns().filter(|column| column.key).map(|c| c.name).collect::<Vec<_>>())),
+        false => Err(key_changed(&relation.columns().filter(|column| column.key).map(|c| c.name).collect::<Vec<_>>())),
     }
 }
 
 /// Whether the table has a replica identity: columns that identify the row of an update or delete.
-fn is_identified(relation: &Relation<'_>) -> bool {
+fn has_replica_identity(relation: &Relation<'_>) -> bool {
     relation.identity != b'n' && relation.columns().any(|column| column.key)
 }
 
@@ -259,8 +259,8 @@ fn key(shape: &Shape) -> Vec<&str> {
     shape.key.iter().filter_map(|&index| shape.columns.get(index)).map(|column| column.name.as_str()).collect()
 }
 
-fn another_key(now: &[&str]) -> Error {
-    Error::config(format!("its key was changed to ({}) at the source: {ACT}", now.join(", ")))
+fn key_changed(now: &[&str]) -> Error {
+    Error::config(format!("its key was changed to ({}) at the source; {ADVICE}", now.join(", ")))
 }
 
 /// Returns the definition of `column` at the stream's current position.
@@ -294,7 +294,7 @@ fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -
     let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let Some(indexes) = indexes else {
-        return Err(Error::position_lost("its key was changed at the source: a resync corrects the copy"));
+        return Err(Error::position_lost("its key was changed at the source; a resync corrects the copy"));
     };
     (now.key, now.columns) = (indexes, columns);
     Ok(now)

@@ -10,7 +10,7 @@ impl Definitions for Catalog {
     fn shape(&self, _: u32) -> Fut<'_, Option<Shape>> {
         Box::pin(async { Ok(self.0.clone()) })
     }
-    fn opened(&self, _: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, _: u32) -> Option<&Shape> {
         self.1.as_ref()
     }
     fn withdraw(&self, _: u32) -> Fut<'_, ()> {
@@ -22,7 +22,7 @@ impl Definitions for Catalog {
     fn sequences(&self) -> Fut<'_, (Lsn, Sequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
-    fn takes(&self, schema: &str, _: &str) -> bool {
+    fn is_replicated(&self, schema: &str, _: &str) -> bool {
         schema == "public"
     }
 }

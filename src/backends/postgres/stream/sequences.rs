@@ -10,11 +10,12 @@
 //! because a server may return that many values without logging them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
+use super::lock;
 use super::relations::Definitions;
 use crate::backends::postgres::catalog::SequenceValue;
 use crate::backends::postgres::name;
@@ -22,10 +23,10 @@ use crate::backends::postgres::rowcodec::Value;
 use crate::backends::postgres::shape::Shape;
 use crate::backends::postgres::wire::Lsn;
 
-/// LIMIT: interval of readings. Each costs the source four short queries.
+/// LIMIT: how often the task reads the sequences. Each reading costs the source four short queries.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// LIMIT: the sink's sequence stays ahead by as many values as the source uses in this many intervals, and by at least
-/// [`MIN_STEPS`].
+/// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is this many times what the source's
+/// sequence advanced between the last two readings, but at least [`MIN_STEPS`] steps.
 const MARGIN_INTERVALS: i64 = 2;
 const MIN_STEPS: i64 = 32;
 /// LIMIT: if a row's value is more than this many steps ahead, it was probably not drawn from the sequence. The next
@@ -92,12 +93,12 @@ impl SinkSequences {
         self.set(&serial.name, ahead);
     }
 
-    /// Processes a reading of the sequences. If `covers` is set, the reading is newer than every row so far, and may
-    /// also lower a value.
-    pub(super) fn read(&mut self, values: &[Read], covers: bool) {
+    /// Updates the sink's sequences from `values`, which were read at the source. Moves a sequence back only if
+    /// `is_newest` is set, which means that the values are newer than all rows in the stream so far.
+    pub(super) fn read(&mut self, values: &[Reading], is_newest: bool) {
         for read in values {
             let known = self.known.get(&read.name).copied();
-            if covers || known.is_none_or(|known| beyond(read.ahead, known, read.increment) > 0) {
+            if is_newest || known.is_none_or(|known| beyond(read.ahead, known, read.increment) > 0) {
                 self.set(&read.name, read.ahead);
             }
         }
@@ -115,27 +116,17 @@ impl SinkSequences {
     }
 }
 
-/// A reading of one sequence, with the value to which the sink's sequence is set.
+/// The result of reading one sequence at the source. `ahead` is the value for the sink's sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Read {
+pub(super) struct Reading {
     pub(super) name: String,
     pub(super) ahead: i64,
     pub(super) increment: i64,
 }
 
-/// Readings of all sequences, and the end of the log just before they were taken.
-type All = (Lsn, Vec<Read>);
-
-/// The newest reading, until the tail takes it.
-#[derive(Clone, Default)]
-pub(super) struct LatestReading(Arc<Mutex<Option<All>>>);
-
-impl LatestReading {
-    /// Takes the newest reading, if there is a new one.
-    pub(super) fn take(&self) -> Option<All> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-}
+/// Holds the newest readings of all sequences until the tail takes them. The `Lsn` is the end of the log just before
+/// the sequences were read.
+pub(super) type LatestReading = Arc<Mutex<Option<(Lsn, Vec<Reading>)>>>;
 
 /// Starts the task that reads the sequences until it is aborted.
 pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestReading) -> JoinHandle<()> {
@@ -145,7 +136,7 @@ pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestRea
             match definitions.sequences().await {
                 Ok((at, found)) => {
                     let values = found.values.iter().filter_map(|value| drawn.ahead(value)).collect();
-                    *reading.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((at, values));
+                    *lock(&reading) = Some((at, values));
                     for sequence in found.refused.into_iter().filter(|name| warned.insert(name.clone())) {
                         tracing::warn!(
                             "the role may not read sequence {sequence}, so the destination would repeat its values \
@@ -170,9 +161,9 @@ pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestRea
 struct LastValues(HashMap<String, i64>);
 
 impl LastValues {
-    /// Returns the value to which the sink's sequence is set after the reading `value`. `None` if no value was ever
-    /// drawn: both sides are then at the start.
-    fn ahead(&mut self, value: &SequenceValue) -> Option<Read> {
+    /// Returns the value for the sink's sequence: the source's `value` plus a margin. Returns `None` if the source's
+    /// sequence was never used, because both sequences are then at their start.
+    fn ahead(&mut self, value: &SequenceValue) -> Option<Reading> {
         if !value.is_called {
             return None;
         }
@@ -184,7 +175,7 @@ impl LastValues {
         );
         let margin = if value.increment < 0 { least.min(much) } else { least.max(much) };
         let ahead = value.last_value.saturating_add(margin).clamp(value.min, value.max.max(value.min));
-        Some(Read { name, ahead, increment: value.increment })
+        Some(Reading { name, ahead, increment: value.increment })
     }
 }
 
@@ -212,7 +203,7 @@ mod tests {
     #[test]
     fn sequence_follows_drawn_values_but_not_manual_ones() {
         let serial = Serial { column: 0, name: "s".into(), increment: 1, bounds: (1, i64::from(i32::MAX)) };
-        let read = |ahead| [Read { name: "s".into(), ahead, increment: 1 }];
+        let read = |ahead| [Reading { name: "s".into(), ahead, increment: 1 }];
         let mut sink = SinkSequences::default();
         let pending = |sink: &mut SinkSequences| sink.take_pending().into_values().next();
         sink.read(&read(10), true);

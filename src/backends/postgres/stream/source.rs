@@ -1,4 +1,4 @@
-//! PostgreSQL as a source of changes: head, pin, tail.
+//! Implements `Source` for PostgreSQL: reads its head, pins a start position, and opens the tail of changes.
 //!
 //! This file combines the others: `catalog` finds the tables. `admin` creates the slot and the publication, and proves
 //! that the stream can start at its position. `receiver` and `tail` read the stream. Invariant: a stream is opened only
@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use super::definitions::Catalog;
-use super::partitions;
 use super::receiver::{self, Plan};
 use super::table_changes::{self, Tables};
-use super::tail::{PostgresTail, Setup};
-use super::watch::{Watch, lock};
-use crate::backends::postgres::admin::head::{self, Ended, Identity};
+use super::tail::PostgresTail;
+use super::watch::Watch;
+use super::{lock, partitions};
+use crate::backends::postgres::admin::head::{self, HeadTracker, Identity};
 use crate::backends::postgres::admin::{TableName, pin, prove, publication, slot, waits_for};
 use crate::backends::postgres::catalog::{self, Need, Scope};
 use crate::backends::postgres::conn::{Endpoint, ReplicationConn, Session};
@@ -27,12 +27,12 @@ use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
 /// LIMIT: how long to wait until our last connection is closed, which normally takes a second at most. After this wait,
-/// the server itself says whether the slot is still in use.
+/// driftless asks the server whether the slot is still in use.
 const LAST_STREAM: Duration = Duration::from_secs(5);
 /// LIMIT: one change may take a quarter of `memory`, as documented.
 const CHANGE_SHARE: usize = 4;
-/// LIMIT: lower and upper bound for the size limit of one change, whatever `memory` is. Rows up to 1 MiB are common,
-/// and PostgreSQL accepts no row above 1 GiB.
+/// LIMIT: the maximum size of one change depends on `memory`, but always lies between these two values. Rows up to 1
+/// MiB are common, and PostgreSQL accepts no row above 1 GiB.
 const FRAME: (usize, usize) = (1 << 20, 1 << 30);
 
 /// A PostgreSQL source. It has one tail at a time, because a slot has one reader.
@@ -40,9 +40,9 @@ pub struct PostgresSource {
     options: Options,
     endpoint: Endpoint,
     feed: Endpoint,
-    /// The session that reads heads, once a second.
-    client: tokio::sync::Mutex<Option<(Client, Ended)>>,
-    /// The server, as the last connection saw it.
+    /// The session that reads the source's head (its newest log position) once a second.
+    client: tokio::sync::Mutex<Option<(Client, HeadTracker)>>,
+    /// The server's identity, as the last connection reported it.
     identity: Mutex<Option<Identity>>,
     /// Up to this position, the server sends each transaction only after its end, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
@@ -85,15 +85,15 @@ impl PostgresSource {
         let identity = self.known_identity().await?;
         let mut held = self.client.lock().await;
         if held.as_ref().is_none_or(|(client, _)| client.is_closed()) {
-            *held = Some((self.feed.session(&Session::ADMIN).await?, Ended::default()));
+            *held = Some((self.feed.session(&Session::ADMIN).await?, HeadTracker::default()));
         }
         let Some((client, ended)) = held.as_mut() else {
-            return Err(Error::bug("a session is missing right after it was opened"));
+            return Err(Error::bug("cannot read the source's head: the session that was just opened is missing"));
         };
         let at = ended.ask(client).await?;
         // The caller may wait for the tail to reach this head, so ask the server for its position more often.
         if let Some(link) = self.watch.link() {
-            link.want(at);
+            link.hurry_to(at);
         }
         Ok([(identity.partition(&self.options.slot()), at.position())].into_iter().collect())
     }
@@ -108,7 +108,7 @@ impl PostgresSource {
             let publication = (&*self.options.publication(), self.options.manage_publication);
             table_changes::pinnable(&client, publication, &found).await?
         } else {
-            table_changes::names(&found.all()?)
+            table_changes::states(&found.all()?)
         };
         let names: Vec<TableName> = tables.keys().cloned().collect();
         drop(client);
@@ -140,7 +140,7 @@ impl PostgresSource {
         };
         let identity = self.identify(&mut conn).await?;
         let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
-        let state = slot::freed(&client, &name, self.feed.application_name()).await?;
+        let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
         if let Some(state) = &state {
             pin::refuse_foreign(state, &name, &identity.database, &self.feed)?;
         }
@@ -169,40 +169,35 @@ impl PostgresSource {
         };
         let ReplicationConn { stream, buf, .. } = conn;
         let link = receiver::start(stream, &buf, plan).await?;
-        self.watch.follows(&link);
+        self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
         if scope == Scope::Teleport && tables.is_empty() {
-            return Err(Error::bug("follow PostgreSQL: the catalog shows no table of Teleport"));
+            return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no table of Teleport"));
         }
         let publication = (self.options.publication(), self.options.manage_publication);
         let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));
-        PostgresTail::new(Setup {
-            link,
-            from: from.get(&partition).clone(),
-            partition,
-            pool: pool.clone(),
-            with_sequences: self.options.layout == Layout::Raw,
-            definitions,
-            state_dir: self.options.state_dir.clone(),
-        })
+        let (position, state_dir) = (from.get(&partition).clone(), self.options.state_dir.clone());
+        let with_sequences = self.options.layout == Layout::Raw;
+        PostgresTail::new(link, partition, &position, pool.clone(), definitions, with_sequences, state_dir)
     }
 
     async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
         publication::withdraw_keyless(client, &self.options.publication(), self.options.manage_publication).await
     }
 
-    /// Whether a stream from `start` may let the server send transactions before they commit (`streaming`).
+    /// Whether a stream that begins at `start` may use the option `streaming`, with which the server sends transactions
+    /// before they commit. `flushed` is the end of the server's log.
     ///
-    /// If a transaction altered a table in a subtransaction and rolled that subtransaction back, the server can decode
-    /// the transaction only after its end. Before that, the server fails with an internal error. `flushed` is the end
-    /// of the server's log.
+    /// With `streaming`, the server fails with an internal error on a transaction in which a subtransaction altered a
+    /// table and was rolled back. It can decode such a transaction only after its end. So after this error, `streaming`
+    /// stays off for every stream that begins before the log's end at that time.
     fn may_stream(&self, start: Lsn, flushed: Lsn) -> bool {
         let mut until = lock(&self.whole_until);
         if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
                 stream = self.options.stream,
-                "the source's server cannot decode a transaction before it ends, so driftless waits for the end of each, \
-                 up to log position {flushed}"
+                "the source's server failed to decode a transaction that was still open; up to log position \
+                 {flushed}, driftless receives each transaction only after its commit"
             );
             *until = flushed;
         }
@@ -226,26 +221,26 @@ impl Source for PostgresSource {
     }
 
     fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
-        Box::pin(pin::kept(&self.feed, &self.options))
+        Box::pin(pin::confirmed_checkpoint(&self.feed, &self.options))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
     }
 
-    fn concern(&self) -> Option<String> {
-        self.watch.concern()
+    fn problem(&self) -> Option<String> {
+        self.watch.problem()
     }
 
-    fn strained(&self) -> bool {
-        self.watch.strained()
+    fn is_near_limit(&self) -> bool {
+        self.watch.is_half_full()
     }
 }
 
 /// Returns the server's `wal_sender_timeout`; zero if it has none.
 async fn sender_timeout(conn: &mut ReplicationConn) -> Result<Duration> {
     let millis = setting(conn, "wal_sender_timeout").await?.parse().map(Duration::from_millis);
-    millis.map_err(|_| Error::corrupt("ask PostgreSQL for wal_sender_timeout: the answer is not a number"))
+    millis.map_err(|_| Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number"))
 }
 
 /// Reads a server setting in its own unit; empty if the server has no such setting.

@@ -1,8 +1,9 @@
 //! Keeps the changes of a streamed transaction until it commits, in little memory.
 //!
-//! A few blocks stay in memory. The rest goes to a file in `state_dir` that never has a name, or loses it at once. So
-//! no file remains if the process dies. Records are the server's own messages with the xid of their subtransaction. If
-//! a subtransaction is rolled back, its xid is noted, and its records are skipped when the spool is read back.
+//! A few blocks stay in memory. The rest goes to a file in `state_dir` that is created without a name, or is unlinked
+//! at once. So no file remains if the process dies. Records are the server's own messages with the xid of their
+//! subtransaction. If a subtransaction is rolled back, its xid is noted, and its records are skipped when the spool is
+//! read back.
 //!
 //! Invariant: a spool returns exactly the messages that were pushed and not rolled back, in that order. Every method
 //! that waits is cancel-safe.
@@ -34,7 +35,7 @@ pub(super) struct Spool {
     /// Bytes in the file, including a block that is still being written.
     written: u64,
     /// Messages that are not in the file yet.
-    tail: Vec<u8>,
+    unwritten: Vec<u8>,
     spare: Vec<u8>,
     work: Option<Work>,
     aborted: HashSet<u32, foldhash::fast::RandomState>,
@@ -48,14 +49,14 @@ impl Spool {
     /// Appends a message of subtransaction `xid`.
     pub(super) fn push(&mut self, xid: u32, message: &[u8]) {
         let length = u32::try_from(message.len()).expect("a protocol frame must be smaller than 2 GiB");
-        self.tail.extend_from_slice(&length.to_be_bytes());
-        self.tail.extend_from_slice(&xid.to_be_bytes());
-        self.tail.extend_from_slice(message);
+        self.unwritten.extend_from_slice(&length.to_be_bytes());
+        self.unwritten.extend_from_slice(&xid.to_be_bytes());
+        self.unwritten.extend_from_slice(message);
     }
 
     /// Returns the number of bytes that are still in memory.
     pub(super) fn held(&self) -> usize {
-        self.tail.len()
+        self.unwritten.len()
     }
 
     /// Marks subtransaction `xid` as rolled back; its changes are skipped.
@@ -65,11 +66,11 @@ impl Spool {
 
     /// Starts to write the bytes in memory to the disk. First waits for the write in progress.
     pub(super) async fn spill(&mut self) -> Result<()> {
-        self.settle().await?;
-        if self.tail.is_empty() {
+        self.finish_write().await?;
+        if self.unwritten.is_empty() {
             return Ok(());
         }
-        let block = std::mem::replace(&mut self.tail, std::mem::take(&mut self.spare));
+        let block = std::mem::replace(&mut self.unwritten, std::mem::take(&mut self.spare));
         let (file, dir, at) = (self.file.take(), self.dir.clone(), self.written);
         self.written += block.len() as u64;
         self.work = Some(tokio::task::spawn_blocking(move || {
@@ -81,8 +82,8 @@ impl Spool {
     }
 
     /// Waits for the write in progress.
-    async fn settle(&mut self) -> Result<()> {
-        if let Some(mut block) = self.block("write").await?
+    async fn finish_write(&mut self) -> Result<()> {
+        if let Some(mut block) = self.await_block("write").await?
             && block.capacity() <= 2 * BLOCK
         {
             block.clear();
@@ -92,7 +93,7 @@ impl Spool {
     }
 
     /// Waits for the write or read in progress, if there is one. Returns its block.
-    async fn block(&mut self, what: &str) -> Result<Option<Vec<u8>>> {
+    async fn await_block(&mut self, what: &str) -> Result<Option<Vec<u8>>> {
         let Some(work) = &mut self.work else { return Ok(None) };
         let done = work.await;
         self.work = None;
@@ -105,7 +106,7 @@ impl Spool {
 
     /// Ends the writing. Returns a reader for the changes, from the first on.
     pub(super) async fn read_back(&mut self) -> Result<Playback> {
-        self.settle().await?;
+        self.finish_write().await?;
         self.spare = Vec::new();
         Ok(Playback { spool: std::mem::take(self), at: 0, window: Vec::new(), read: 0 })
     }
@@ -114,7 +115,7 @@ impl Spool {
 /// Reads the changes of a spool back.
 pub(super) struct Playback {
     spool: Spool,
-    /// Bytes of the file that were requested.
+    /// The offset in the file at which the next read begins.
     at: u64,
     window: Vec<u8>,
     /// Bytes at the start of `window` that were returned or skipped.
@@ -122,8 +123,8 @@ pub(super) struct Playback {
 }
 
 impl Playback {
-    /// Returns the next message that was not rolled back, if it is in memory. [`Playback::pass`] moves on to the one
-    /// after it.
+    /// Returns the next message that was not rolled back, if it is in memory. [`Playback::pass`] moves to the following
+    /// message.
     pub(super) fn peek(&mut self) -> Option<&[u8]> {
         loop {
             let rest = self.window.get(self.read..)?;
@@ -148,12 +149,12 @@ impl Playback {
 
     /// Loads more messages into memory, after [`Playback::peek`] found none. Returns false at the end.
     pub(super) async fn refill(&mut self) -> Result<bool> {
-        self.ask();
-        let block = self.spool.block("read").await?;
-        let more = block.unwrap_or_else(|| std::mem::take(&mut self.spool.tail));
+        self.request_block();
+        let block = self.spool.await_block("read").await?;
+        let more = block.unwrap_or_else(|| std::mem::take(&mut self.spool.unwritten));
         if more.is_empty() {
             if self.read < self.window.len() {
-                return Err(Error::bug("read a streamed transaction back: the spool ends within a change"));
+                return Err(Error::bug("cannot read a streamed transaction back: the spool ends within a change"));
             }
             return Ok(false);
         }
@@ -161,13 +162,13 @@ impl Playback {
         self.read = 0;
         self.window.extend_from_slice(&more);
         // Read the next block while the caller works on this one.
-        self.ask();
+        self.request_block();
         Ok(true)
     }
 
     /// Starts to read the next block, if there is one. Does nothing while another read is in progress: `file` is then
     /// `None`.
-    fn ask(&mut self) {
+    fn request_block(&mut self) {
         let (at, left) = (self.at, self.spool.written - self.at);
         let Some(file) = self.spool.file.take_if(|_| left > 0) else { return };
         let size = usize::try_from(left).unwrap_or(BLOCK).min(BLOCK);
@@ -188,8 +189,8 @@ fn header(rest: &[u8]) -> Option<(usize, u32)> {
 
 fn failed(what: &str, dir: &Path, error: io::Error) -> Error {
     let what = format!(
-        "{what} the file of a large transaction in {}: check that the disk has room and that driftless may write \
-         there",
+        "cannot {what} the file of a large transaction in {}: check that the disk has room and that driftless may \
+         write there",
         dir.display()
     );
     Error::transient(what).because(error)

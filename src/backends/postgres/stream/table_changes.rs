@@ -1,13 +1,13 @@
 //! Finds tables whose changes should be in the stream but are not. Some were created after the stream's pin, or
-//! published by hand. Others left the stream when they or the publication were dropped, recreated or altered, which the
-//! server does not always report.
+//! published by hand. Others left the stream because the table or the publication was dropped, recreated or altered.
+//! The server does not always report that.
 //!
 //! driftless compares the catalog with the tables of the last pin to decide whether the stream must end. Invariants:
 //! - A new table ends the stream only if the next pin can add it. A pin cannot add a table that another role owns.
 //! - If an operator must act, driftless reports what to do. The stream continues, also after a restart.
 //! - If changes of a table may be missing, the stream ends at once, even if an operator must act. The server does not
 //!   report such a loss, and a silent stream looks like a quiet source.
-//! - A renamed table also ends the stream. Its object id identifies it.
+//! - A renamed table also ends the stream. driftless recognizes the table by its object id.
 //! - A published table that can no longer be replicated is an error, because the stream still brings its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,22 +31,23 @@ pub(super) struct TableState {
     pub(super) oid: u32,
     /// How the table is published, see [`State::fingerprint`]; empty if unknown.
     pub(super) published: String,
-    /// The parts of the definition on which the stream's completeness depends, see [`fingerprint`].
+    /// The parts of the table's definition that show whether the stream may have missed changes, see [`fingerprint`].
     definition: String,
 }
 
 impl TableState {
     /// Whether the stream has every change made to the table between the catalog states `self` and `now`.
-    fn goes_on(&self, now: &Self) -> bool {
+    fn has_no_gap_until(&self, now: &Self) -> bool {
         let is_published_alike = self.published.is_empty() || self.published == now.published;
-        self.oid == now.oid && is_published_alike && fingerprint::goes_on(&self.definition, &now.definition)
+        self.oid == now.oid && is_published_alike && fingerprint::is_gapless(&self.definition, &now.definition)
     }
 }
 
 /// The differences between the source's catalog now and at the last pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Differences {
-    /// Tables whose changes are not all in the stream: no longer published, published without a pin, or altered.
+    /// Tables for which the stream lacks some changes: they were unpublished, altered, or published by hand and never
+    /// copied.
     pub(super) incomplete: Vec<TableName>,
     /// Renamed tables: the old name, then the new one.
     pub(super) renamed: Vec<(TableName, TableName)>,
@@ -55,14 +56,14 @@ pub(super) struct Differences {
     /// Tables that the next pin adds.
     pub(super) added: Vec<TableName>,
     /// The number of tables for which an operator must act.
-    pub(super) stuck: usize,
+    pub(super) blocked: usize,
     /// What the operator must know, with the statements to run.
     pub(super) why: String,
     /// Tables that are in the stream and can no longer be replicated.
-    pub(super) lost: Vec<Refusal>,
+    pub(super) unreplicable: Vec<Refusal>,
 }
 
-/// What the catalog says about the tables.
+/// The current state of the source's tables and of the publication.
 #[derive(Clone, Debug, Default)]
 struct Facts<'a> {
     publication: &'a str,
@@ -83,7 +84,7 @@ struct Facts<'a> {
 }
 
 /// Returns the state of each of `tables`, by name.
-pub(super) fn names(tables: &[Shape]) -> Tables {
+pub(super) fn states(tables: &[Shape]) -> Tables {
     let known =
         |shape: &Shape| TableState { oid: shape.oid, definition: fingerprint::of(shape), published: String::new() };
     tables.iter().map(|shape| (TableName::new(&shape.schema, &shape.name), known(shape))).collect()
@@ -91,33 +92,33 @@ pub(super) fn names(tables: &[Shape]) -> Tables {
 
 /// Reads the catalog and compares it with `known`, the tables of the last pin. If `known` is `None`, sets it to the
 /// published tables.
-pub(super) async fn look(
+pub(super) async fn diff(
     client: &Client,
     publication: (&str, bool),
     found: &Found,
     known: &mut Option<Tables>,
 ) -> Result<Differences> {
-    let Some(facts) = Facts::ask(client, publication, found).await? else {
+    let Some(facts) = Facts::read(client, publication, found).await? else {
         // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
-        return Ok(Differences { incomplete: names(&found.tables).into_keys().collect(), ..Differences::default() });
+        return Ok(Differences { incomplete: states(&found.tables).into_keys().collect(), ..Differences::default() });
     };
     let known = known.get_or_insert_with(|| facts.published());
     let diff = facts.compare(known);
     for (table, now) in facts.found {
-        if let Some(before) = known.get_mut(&table).filter(|before| before.goes_on(&now)) {
+        if let Some(before) = known.get_mut(&table).filter(|before| before.has_no_gap_until(&now)) {
             *before = now;
         }
     }
     Ok(diff)
 }
 
-/// Returns the tables that a new pin of a stream can include: all but those for which an operator must act first.
+/// Returns the tables that a new pin of a stream can include. Leaves out tables for which an operator must act first.
 ///
 /// # Errors
 /// Refused if a published table can no longer be replicated.
 pub(super) async fn pinnable(client: &Client, publication: (&str, bool), found: &Found) -> Result<Tables> {
-    let Some(mut facts) = Facts::ask(client, publication, found).await? else { return Ok(names(&found.tables)) };
-    refuse(&facts.compare(&Tables::new()).lost)?;
+    let Some(mut facts) = Facts::read(client, publication, found).await? else { return Ok(states(&found.tables)) };
+    refuse(&facts.compare(&Tables::new()).unreplicable)?;
     let blocked = facts.blocked();
     // If all tables are blocked, return them all: publishing them fails, and the error tells the operator what to do.
     if blocked.len() < facts.found.len() {
@@ -135,18 +136,18 @@ pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
         return Ok(());
     }
     Err(Error::refused(format!(
-        "follow PostgreSQL: these tables can no longer be replicated: {}; change them, or leave them out: add \
+        "cannot follow PostgreSQL: these tables can no longer be replicated: {}; change them, or leave them out: add \
          \"!schema.table\" to `tables`",
         lost.iter().map(|refusal| format!("{}: {}", refusal.table, refusal.why)).collect::<Vec<_>>().join("; ")
     )))
 }
 
 impl<'a> Facts<'a> {
-    async fn ask(client: &Client, (name, manage): (&'a str, bool), found: &'a Found) -> Result<Option<Self>> {
+    async fn read(client: &Client, (name, manage): (&'a str, bool), found: &'a Found) -> Result<Option<Self>> {
         let Some(state) = publication::inspect(client, name).await? else { return Ok(None) };
-        let (mut found, refused) = (names(&found.tables), &found.refused[..]);
+        let (mut found, refused) = (states(&found.tables), &found.refused[..]);
         found.iter_mut().for_each(|(name, table)| table.published = state.fingerprint(name));
-        let broken = publication::broken(client, name).await?;
+        let broken = publication::keyless_tables(client, name).await?;
         let mut facts = Self { publication: name, found, refused, state, broken, manage, ..Self::default() };
         for table in facts.missing() {
             let one = BTreeSet::from([table.clone()]);
@@ -161,11 +162,11 @@ impl<'a> Facts<'a> {
     }
 
     fn missing(&self) -> BTreeSet<TableName> {
-        self.found.keys().filter(|table| !self.state.brings(table)).cloned().collect()
+        self.found.keys().filter(|table| !self.state.streams_all_changes(table)).cloned().collect()
     }
 
     fn published(&self) -> Tables {
-        let found = self.found.iter().filter(|(table, _)| self.state.brings(table));
+        let found = self.found.iter().filter(|(table, _)| self.state.streams_all_changes(table));
         found.map(|(name, table)| (name.clone(), table.clone())).collect()
     }
 
@@ -203,7 +204,7 @@ impl<'a> Facts<'a> {
             ));
         }
         if !self.broken.is_empty() {
-            let statement = publication::without(self.publication, &self.broken);
+            let statement = publication::removal_statement(self.publication, &self.broken);
             why.push(format!("the source refuses updates of published tables without a key; run: {statement}"));
         }
         let published = |refusal: &&Refusal| self.state.tables.keys().any(|table| table.text() == refusal.table);
@@ -215,7 +216,7 @@ impl<'a> Facts<'a> {
                 continue;
             }
             match (missing.contains(table), known.get(table)) {
-                (false, Some(known)) if known.goes_on(now) => {}
+                (false, Some(known)) if known.has_no_gap_until(now) => {}
                 (true, None) if blocked.contains(table) => {}
                 (true, None) => added.push(table.clone()),
                 // The table was published by hand and never copied, or was altered, or is no longer published.
@@ -227,21 +228,21 @@ impl<'a> Facts<'a> {
             renamed,
             attached: Vec::new(),
             added,
-            stuck: self.refused.len() + blocked.len(),
+            blocked: self.refused.len() + blocked.len(),
             why: why.join("; "),
-            lost: self.refused.iter().filter(published).cloned().collect(),
+            unreplicable: self.refused.iter().filter(published).cloned().collect(),
         }
     }
 }
 
 impl Differences {
-    /// Returns why the stream must start again from a pin, if it must.
+    /// Returns the reason why the stream must end and start again from a new pin; `None` if it can continue.
     pub(super) fn gap(&self) -> Option<String> {
         if !self.renamed.is_empty() {
             let renamed: Vec<_> = self.renamed.iter().map(|(before, now)| format!("{before} is now {now}")).collect();
             return Some(format!(
-                "follow PostgreSQL: tables were renamed at the source: {}; driftless copies them again under the new \
-                 names. The old tables stay at the destination: drop those that the source no longer has",
+                "cannot follow PostgreSQL: tables were renamed at the source: {}; driftless copies them again under \
+                 the new names. The old tables stay at the destination: drop those that the source no longer has",
                 renamed.join(", ")
             ));
         }
@@ -261,18 +262,18 @@ impl Differences {
                 list(incomplete.iter())
             ),
         };
-        Some(format!("follow PostgreSQL: {what}"))
+        Some(format!("cannot follow PostgreSQL: {what}"))
     }
 
     /// Postpones the copy of new tables: only reports them, and lets the stream continue. A pin would wait for all open
     /// transactions, and replication of all tables would pause meanwhile.
     pub(super) fn postpone(&mut self) {
         let added = std::mem::take(&mut self.added);
-        self.stuck += added.len();
+        self.blocked += added.len();
         let sep = if self.why.is_empty() { "" } else { "; " };
         self.why += &format!(
-            "{sep}{}: new; the copy starts when the transactions that are open now have ended (pg_stat_activity and \
-             pg_prepared_xacts show them)",
+            "{sep}{}: not copied yet; driftless copies new tables when the source's currently open transactions have \
+             ended (pg_stat_activity and pg_prepared_xacts show them)",
             list(added.iter())
         );
     }
@@ -360,7 +361,7 @@ mod tests {
         let partly = Facts { state: State { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
         assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
         let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
-        assert_eq!((unmanaged.incomplete, unmanaged.stuck), (listed(&["a"]), 1), "an operator must add the table");
+        assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), 1), "an operator must add the table");
         assert_eq!(facts(&[], &["a"]).compare(&known), Differences::default(), "a dropped table needs no action");
         let b = TableName::new("public", "b");
         let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
@@ -392,11 +393,11 @@ mod tests {
         ] {
             let diff = facts.compare(&known);
             assert_eq!(diff.added, added(new).added, "{what}");
-            assert!(diff.stuck == 1 && diff.why.ends_with(says) && diff.lost.is_empty(), "{what}: {diff:?}");
+            assert!(diff.blocked == 1 && diff.why.ends_with(says) && diff.unreplicable.is_empty(), "{what}: {diff:?}");
         }
         let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.compare(&known);
         assert_eq!(
-            refuse(&lost.lost).unwrap_err().fault(),
+            refuse(&lost.unreplicable).unwrap_err().fault(),
             crate::error::Fault::Refused,
             "a replicated table that has lost its key must be refused"
         );

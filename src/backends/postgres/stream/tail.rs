@@ -2,8 +2,8 @@
 //!
 //! Invariants: a batch is returned when it is full or when no more frames have arrived, so no complete transaction
 //! waits for the next one. A batch without changes is returned at most a few times a second, unless a caller waits for
-//! its position. `next` is cancel-safe: everything that it has begun is kept in `self`. The tail never talks to the
-//! server, which is the receiver's work, except to ask the catalog about tables.
+//! its position. `next` is cancel-safe: all its unfinished work is kept in `self`. Only the receiver uses the
+//! replication connection; the tail only queries the catalog.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::assemble::Assembler;
 use super::link::{End, Link};
+use super::lock;
 use super::relations::{Definitions, Relations};
 use super::sequences::{LatestReading, spawn_reader};
 use super::spool::{BLOCK, Playback, Spool};
@@ -36,16 +37,6 @@ const CHANGE_COST: usize = 64;
 /// transactions at a time, each spool may still hold 8 KiB.
 const SPOOLED_IN_MEMORY: usize = 2 << 20;
 
-pub(super) struct Setup {
-    pub(super) link: Arc<Link>,
-    pub(super) partition: PartitionId,
-    pub(super) from: Position,
-    pub(super) pool: Pool,
-    pub(super) definitions: Arc<dyn Definitions>,
-    pub(super) with_sequences: bool,
-    pub(super) state_dir: PathBuf,
-}
-
 /// The stream of one replication slot.
 pub(super) struct PostgresTail {
     link: Arc<Link>,
@@ -63,7 +54,7 @@ pub(super) struct PostgresTail {
     spools: HashMap<u32, Spool, foldhash::fast::RandomState>,
     /// The xid of the streamed transaction whose chunk is being read, if there is one.
     chunk: Option<u32>,
-    /// A streamed transaction that has committed, while its last block may still be on its way to the disk. Its commit
+    /// A streamed transaction that has committed, but whose spool may still be writing its last block. Its commit
     /// message was already consumed.
     committed: Option<(u32, Lsn)>,
     /// A committed streamed transaction that is being read back.
@@ -92,13 +83,20 @@ enum Pause {
 }
 
 impl PostgresTail {
-    pub(super) fn new(setup: Setup) -> Result<Self> {
-        let Setup { link, partition, from, pool, definitions, with_sequences, state_dir } = setup;
+    pub(super) fn new(
+        link: Arc<Link>,
+        partition: PartitionId,
+        from: &Position,
+        pool: Pool,
+        definitions: Arc<dyn Definitions>,
+        with_sequences: bool,
+        state_dir: PathBuf,
+    ) -> Result<Self> {
         let sequences = LatestReading::default();
-        let reader = with_sequences.then(|| spawn_reader(Arc::clone(&definitions), sequences.clone()));
+        let reader = with_sequences.then(|| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences)));
         Ok(Self {
             link,
-            assembler: Assembler::new(partition.clone(), &from)?,
+            assembler: Assembler::new(partition.clone(), from)?,
             partition,
             pool,
             definitions,
@@ -139,18 +137,19 @@ impl PostgresTail {
     async fn step(&mut self) -> Result<Option<Batch>> {
         self.read_back().await?;
         if self.playback.is_none() && self.read == self.frames.len() {
-            return self.supply().await;
+            return self.fetch_frames().await;
         }
         if self.batch.is_none() {
             let mut batch = self.pool.take().await;
             self.assembler.begin(&mut batch);
             self.batch = Some(batch);
         }
-        if let Some((at, values)) = self.sequences.take() {
+        let reading = lock(&self.sequences).take();
+        if let Some((at, values)) = reading {
             self.assembler.add_sequences(at, &values);
         }
-        // `play` and `work` borrow all of `self`. So take out the field that they read, and put it back before
-        // returning an error.
+        // `play` and `process_frames` borrow all of `self`. So take out the field that they read, and put it back
+        // before returning an error.
         let pause = match self.playback.take() {
             Some((mut playback, end)) => {
                 let pause = self.play(&mut playback);
@@ -159,7 +158,7 @@ impl PostgresTail {
             }
             None => {
                 let frames = std::mem::take(&mut self.frames);
-                let pause = self.work(&frames);
+                let pause = self.process_frames(&frames);
                 self.frames = frames;
                 pause
             }
@@ -199,7 +198,7 @@ impl PostgresTail {
     }
 
     /// Gets more frames from the receiver. If there are none, returns the batch or waits.
-    async fn supply(&mut self) -> Result<Option<Batch>> {
+    async fn fetch_frames(&mut self) -> Result<Option<Batch>> {
         if self.read > 0 {
             self.read = 0;
             self.link.give_back(std::mem::take(&mut self.frames));
@@ -224,7 +223,7 @@ impl PostgresTail {
             None => {
                 let now = Instant::now();
                 let due = self.last_empty.map_or(now, |last| last + EMPTY_INTERVAL);
-                if due <= now || self.link.is_wanted() {
+                if due <= now || self.link.is_awaited() {
                     self.last_empty = Some(now);
                     return Ok(Some(self.take_batch()));
                 }
@@ -248,7 +247,7 @@ impl PostgresTail {
     }
 
     /// Processes frames until the tail has to wait for something or returns a batch. Returns the reason.
-    fn work(&mut self, frames: &[u8]) -> Result<Pause> {
+    fn process_frames(&mut self, frames: &[u8]) -> Result<Pause> {
         loop {
             let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())? else {
                 self.read = frames.len();
@@ -258,7 +257,7 @@ impl PostgresTail {
                 Frame::Data { message, .. } => self.message(message)?,
                 Frame::Keepalive { end, .. } => {
                     if let (None, Some(batch)) = (self.chunk, &mut self.batch) {
-                        self.assembler.quiet(end, batch);
+                        self.assembler.keepalive(end, batch);
                     }
                     None
                 }
@@ -308,8 +307,8 @@ impl PostgresTail {
             }
             Message::TwoPhase => {
                 return Err(Error::config(
-                    "read the PostgreSQL stream: the slot was created with `two_phase`, which driftless does not \
-                     support: drop the slot, and driftless creates it again",
+                    "cannot read the PostgreSQL stream: the slot was created with `two_phase`, which driftless does \
+                     not support; drop the slot, and driftless creates it again",
                 ));
             }
             Message::StreamStop | Message::Origin | Message::Type { .. } | Message::Logical => {}
@@ -348,7 +347,7 @@ impl PostgresTail {
         self.assembler.close(end, batch)
     }
 
-    /// Processes a streamed transaction that has committed, like [`PostgresTail::work`].
+    /// Processes a streamed transaction that has committed, like [`PostgresTail::process_frames`].
     fn play(&mut self, playback: &mut Playback) -> Result<Pause> {
         while let Some(bytes) = playback.peek() {
             let (_, message) = pgoutput::parse(bytes, true)?;
@@ -377,7 +376,7 @@ impl PostgresTail {
         };
         let message = message.map(|bytes| pgoutput::parse(bytes, streamed));
         let Some(Ok((_, Message::Relation(relation)))) = message else {
-            return Err(Error::bug("read the PostgreSQL stream: the description of a table is missing"));
+            return Err(Error::bug("cannot read the PostgreSQL stream: the description of a table is missing"));
         };
         relations.describe(&relation, definitions.as_ref()).await?;
         match playback {
@@ -391,8 +390,8 @@ impl PostgresTail {
         let table =
             table_of(head, self.chunk.is_some()).map_or_else(|| "a table".to_owned(), |oid| self.relations.name(oid));
         Error::rejected(format!(
-            "read a change of {table}: it has {size} bytes, more than a quarter of `memory`: raise `memory`, or leave \
-             the table out: add \"!schema.table\" to `tables`"
+            "cannot read a change of {table}: it has {size} bytes, more than a quarter of `memory`; raise `memory`, or \
+             leave the table out: add \"!schema.table\" to `tables`"
         ))
     }
 }

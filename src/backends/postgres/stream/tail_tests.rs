@@ -17,7 +17,7 @@ impl Definitions for One {
     fn shape(&self, _: u32) -> Fut<'_, Option<Shape>> {
         Box::pin(async { Ok(Some(self.0.clone())) })
     }
-    fn opened(&self, _: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, _: u32) -> Option<&Shape> {
         Some(&self.0)
     }
     fn withdraw(&self, _: u32) -> Fut<'_, ()> {
@@ -29,7 +29,7 @@ impl Definitions for One {
     fn sequences(&self) -> Fut<'_, (Lsn, Sequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
-    fn takes(&self, _: &str, _: &str) -> bool {
+    fn is_replicated(&self, _: &str, _: &str) -> bool {
         true
     }
 }
@@ -38,16 +38,9 @@ fn tail(link: &Arc<Link>, state_dir: &std::path::Path) -> PostgresTail {
     let column = |name: &str| Column { name: name.into(), type_oid: 25, typmod: -1, ..Column::default() };
     let columns = vec![column("a"), column("b")];
     let shape = Shape { schema: "public".into(), name: "t".into(), columns, key: vec![0], ..Shape::default() };
-    let setup = Setup {
-        link: Arc::clone(link),
-        partition: PartitionId::new("pg"),
-        from: Position::Start,
-        pool: Pool::new(4, 1 << 20),
-        definitions: Arc::new(One(shape)),
-        with_sequences: false,
-        state_dir: state_dir.to_owned(),
-    };
-    PostgresTail::new(setup).unwrap()
+    let (partition, pool, catalog) = (PartitionId::new("pg"), Pool::new(4, 1 << 20), Arc::new(One(shape)));
+    let (link, state_dir) = (Arc::clone(link), state_dir.to_owned());
+    PostgresTail::new(link, partition, &Position::Start, pool, catalog, false, state_dir).unwrap()
 }
 
 /// Builds a message of the output plugin as the connection carries it.

@@ -4,10 +4,10 @@
 //! it also works while the sink is away, and while no stream is open.
 //!
 //! - When the server keeps `max_retained` bytes of log for the slot, the task drops the slot, even if the sink still
-//!   needs it. The tail gets the reason only after that, so that no new stream starts from the old slot.
-//! - Two cases double that limit. In one, a journal on the local disk takes the changes, and the slot's position still
-//!   advances. In the other, the server keeps log that driftless has already read, because an old transaction is still
-//!   open. A new slot would have to wait for that transaction too.
+//!   needs it. The tail reports the error only after the slot is gone, so that no new stream starts from the old slot.
+//! - That limit is doubled if a journal on the local disk takes the changes and the slot's position still advances. It
+//!   is also doubled if an old open transaction makes the server keep log that driftless has already read. A new slot
+//!   would have to wait for that transaction too.
 //! - Before a server shuts down, it waits until the sink has made all changes durable. So the task then ends the
 //!   stream. Otherwise a sink that is away would keep the source from stopping.
 //! - If a table loses its key, the task takes it out of the publication within seconds. Otherwise the server would keep
@@ -16,7 +16,7 @@
 //! Invariant: losing the session is never fatal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use metrics::gauge;
@@ -25,6 +25,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::link::Link;
+use super::lock;
 use super::partitions::{self, Partitions};
 use super::table_changes::{self, Differences, Tables};
 use crate::backends::postgres::admin::slot::{self, Retention, SlotState};
@@ -65,8 +66,8 @@ enum Step {
 }
 
 impl Step {
-    /// Decides what to do. Warns each time the slot passes half of the limit, and gives up at the limit. `doubled`: the
-    /// limit is doubled at the moment, and the slot is below that.
+    /// Decides what to do. Warns each time the slot passes half of the limit, and gives up at the limit. If `doubled`
+    /// is set, it does not give up: the limit is doubled at the moment, and the slot is still below that.
     fn of(before: Retention, now: Retention, doubled: bool) -> Self {
         match (before, now) {
             (_, Retention::Full) if !doubled => Self::GiveUp,
@@ -77,14 +78,14 @@ impl Step {
 }
 
 /// The state of the slot at the last check.
-struct Seen {
+struct LastCheck {
     retention: Retention,
     confirmed: Option<Lsn>,
 }
 
-impl Seen {
-    /// Whether the slot may hold up to twice the limit, because a journal takes the changes. If the last check found
-    /// the slot at its limit, the slot's position must have advanced since then.
+impl LastCheck {
+    /// Whether the slot may exceed `limit` while a local journal takes the changes. The slot must hold less than twice
+    /// the limit. If it had reached the limit at the last check, its position must also have advanced since then.
     fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
         let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
         begins && state.retained.is_none_or(|retained| retained < limit.saturating_mul(2))
@@ -104,29 +105,24 @@ struct Shared {
     link: Mutex<Option<Arc<Link>>>,
     /// The tables of the last pin, and their partitions.
     known: tokio::sync::Mutex<(Option<Tables>, Option<Partitions>)>,
-    /// The pin of a new table waits until all transactions with an ID below this have ended.
+    /// A transaction ID. The pin that adds a new table is postponed until all transactions with a lower ID have ended.
     awaited: Mutex<Option<i64>>,
     /// A problem that an operator must solve.
-    concern: Mutex<Option<String>>,
+    problem: Mutex<Option<String>>,
     /// Whether the log that the server keeps for the slot has reached half of `max_retained`.
-    strained: AtomicBool,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    is_half_full: AtomicBool,
 }
 
 impl Watch {
     /// Creates a watch that has not started.
     pub(super) fn new(options: &Options, scope: Scope, feed: Endpoint) -> Self {
-        let (link, known, awaited, concern, strained) = Default::default();
-        let shared =
-            Arc::new(Shared { options: options.clone(), scope, feed, link, known, awaited, concern, strained });
-        Self { shared, task: Mutex::default() }
+        let (link, known, awaited, problem, is_half_full) = Default::default();
+        let shared = Shared { options: options.clone(), scope, feed, link, known, awaited, problem, is_half_full };
+        Self { shared: Arc::new(shared), task: Mutex::default() }
     }
 
     /// Starts the task, unless it is running.
-    pub(super) fn start(&self) {
+    fn start(&self) {
         let mut task = lock(&self.task);
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             *task = Some(tokio::spawn(run(Arc::clone(&self.shared))));
@@ -138,16 +134,17 @@ impl Watch {
     }
 
     /// Records the connection of a new tail, and starts the task.
-    pub(super) fn follows(&self, link: &Arc<Link>) {
+    pub(super) fn tail_opened(&self, link: &Arc<Link>) {
         *lock(&self.shared.link) = Some(Arc::clone(link));
         self.start();
     }
 
-    /// Records the tables and partitions of a pin, and starts the task. `beside` says that an earlier stream still
-    /// runs. If that stream lacks tables that this pin added, the next check of the tables ends it.
-    pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, beside: bool) {
+    /// Records the tables and partitions of a pin, and starts the task. If an earlier stream still runs
+    /// (`is_streaming`), keeps the tables that were recorded for that stream instead. If this pin added tables, the
+    /// next check then finds that the earlier stream lacks them, and ends it.
+    pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
-        if !beside || known.0.is_none() {
+        if !is_streaming || known.0.is_none() {
             *known = (Some(tables), Some(partitions));
         }
         drop(known);
@@ -158,18 +155,18 @@ impl Watch {
     /// replicated.
     pub(super) async fn admit(&self, client: &Client, found: &Found) -> Result<()> {
         let diff = self.shared.compare_tables(client, found).await?;
-        table_changes::refuse(&diff.lost)?;
+        table_changes::refuse(&diff.unreplicable)?;
         diff.gap().map_or(Ok(()), |why| Err(Error::position_lost(why)))
     }
 
     /// Returns the problem that an operator must solve, if there is one.
-    pub(super) fn concern(&self) -> Option<String> {
-        lock(&self.shared.concern).clone()
+    pub(super) fn problem(&self) -> Option<String> {
+        lock(&self.shared.problem).clone()
     }
 
-    pub(super) fn strained(&self) -> bool {
+    pub(super) fn is_half_full(&self) -> bool {
         // ORDERING: Relaxed, a flag that guards no other memory; being late by one check is harmless.
-        self.shared.strained.load(Ordering::Relaxed)
+        self.shared.is_half_full.load(Ordering::Relaxed)
     }
 }
 
@@ -183,7 +180,7 @@ impl Drop for Watch {
 
 async fn run(shared: Arc<Shared>) {
     let (mut held, mut failing, mut published) = (None, false, None);
-    let mut before = Seen { retention: Retention::Fine, confirmed: None };
+    let mut before = LastCheck { retention: Retention::Fine, confirmed: None };
     for round in 0_u32.. {
         match shared.check(&mut held, &mut before, round % ROUNDS_PER_TABLE_CHECK == 0).await {
             Ok(()) => failing = false,
@@ -193,7 +190,7 @@ async fn run(shared: Arc<Shared>) {
                 held = held.filter(Client::is_closed);
                 // While a stream is open the server cannot be starting, so this refusal means that it is shutting down.
                 if error.code() == Some(SqlState::CANNOT_CONNECT_NOW.code()) {
-                    shared.end(Fault::Transient, "follow PostgreSQL: the server is shutting down");
+                    shared.end(Fault::Transient, "cannot follow PostgreSQL: the server is shutting down");
                 }
                 let stream = &shared.options.stream;
                 // Log this only once, even if the source is away for an hour.
@@ -210,9 +207,11 @@ async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Waits until the next check of the slot is due. Returns early if the session has ended: a server that shuts down
-/// first ends all sessions, and then waits for the stream. Meanwhile this function watches the publication; `published`
-/// is the last version that it saw.
+/// Waits until the next check of the slot is due, and checks the publication meanwhile. `published` is the last version
+/// of the publication that was seen.
+///
+/// Returns early if the session has ended, because the server may be shutting down. Such a server first ends all
+/// sessions, and then waits for the stream.
 async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, published: &mut Option<String>) {
     let next = tokio::time::Instant::now() + INTERVAL;
     for tick in 1.. {
@@ -230,25 +229,25 @@ async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, publish
 }
 
 impl Shared {
-    async fn check(&self, held: &mut Option<Client>, before: &mut Seen, with_tables: bool) -> Result<()> {
+    async fn check(&self, held: &mut Option<Client>, before: &mut LastCheck, with_tables: bool) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
             *held = Some(self.feed.session(&Session::ADMIN).await?);
         }
         let Some(client) = held.as_ref() else {
-            return Err(Error::bug("a session is missing right after it was opened"));
+            return Err(Error::bug("cannot check the slot: the session that was just opened is missing"));
         };
         let state = slot::inspect(client, &self.options.slot()).await?.unwrap_or_default();
         self.set_gauges(&state);
         let retained = state.retained.unwrap_or(0);
         let limit = self.options.max_retained;
         let now = Retention::of(retained, limit);
-        // ORDERING: Relaxed, see `Watch::strained`.
-        self.strained.store(now != Retention::Fine, Ordering::Relaxed);
+        // ORDERING: Relaxed, see `Watch::is_half_full`.
+        self.is_half_full.store(now != Retention::Fine, Ordering::Relaxed);
         let held_back = state.is_held_back(limit);
         let doubled = (held_back && retained < limit.saturating_mul(2))
-            || (self.options.relieved && before.doubles_limit(&state, limit));
+            || (self.options.is_relayed && before.doubles_limit(&state, limit));
         let step = Step::of(before.retention, now, doubled);
-        *before = Seen { retention: now, confirmed: state.confirmed };
+        *before = LastCheck { retention: now, confirmed: state.confirmed };
         match step {
             Step::Nothing => {}
             Step::Warn if held_back => self.log_open_transactions(client, retained).await,
@@ -278,9 +277,9 @@ impl Shared {
         // ended here.
         let link = lock(&self.link).clone();
         let found = match catalog::find(client, &self.scope, Need::Tail).await {
-            // The followed tables no longer exist. Report that, because the stream looks like that of a quiet source.
+            // The followed tables no longer exist. Report that: otherwise the source would merely look idle.
             Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-                self.set_concern(Some(error.to_string()));
+                self.set_problem(Some(error.to_string()));
                 return Ok(());
             }
             found => found?,
@@ -299,8 +298,8 @@ impl Shared {
             retained_mib = retained >> 20,
             limit_mib = self.options.max_retained >> 20,
             open,
-            "the source keeps WAL that driftless has already read, because old transactions are still open there: end \
-             them"
+            "old open transactions make the source keep WAL that driftless has already read: commit them or roll \
+             them back"
         );
     }
 
@@ -314,7 +313,7 @@ impl Shared {
         }
     }
 
-    /// Ends the stream, then drops the slot, and only then gives the tail the reason. If `manage.slot` is off, only
+    /// Ends the stream, then drops the slot, and only then passes the error to the tail. If `manage.slot` is off, only
     /// logs the statement that drops the slot.
     async fn give_up(&self, client: &Client, retained: u64) -> Result<()> {
         let (slot, stream) = (self.options.slot(), &self.options.stream);
@@ -354,14 +353,12 @@ impl Shared {
             self.end(Fault::Transient, &error.to_string());
             return Err(error);
         }
-        self.end(
-            Fault::PositionLost,
-            &format!(
-                "follow PostgreSQL with slot {slot}: the slot held more WAL than max_retained ({held} MiB, the limit \
-                 is {limit} MiB), so driftless dropped the slot to protect the source's disk; when the destination is \
-                 back, a resync corrects the copy"
-            ),
+        let why = format!(
+            "cannot follow PostgreSQL with slot {slot}: the slot held more WAL than max_retained ({held} MiB, the \
+             limit is {limit} MiB), so driftless dropped the slot to protect the source's disk; when the destination \
+             is back, a resync corrects the copy"
         );
+        self.end(Fault::PositionLost, &why);
         self.set_gauges(&SlotState::default());
         Ok(())
     }
@@ -381,12 +378,12 @@ impl Shared {
         let (tables, partitions) = &mut *known;
         if self.scope == Scope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
-            tables.get_or_insert_with(|| table_changes::names(&found.tables));
+            tables.get_or_insert_with(|| table_changes::states(&found.tables));
         }
-        let mut diff = table_changes::look(client, (&publication, manage), found, tables).await?;
+        let mut diff = table_changes::diff(client, (&publication, manage), found, tables).await?;
         let mut followed = found.tables.clone();
         followed.retain(|table| tables.iter().flatten().any(|(_, known)| known.oid == table.oid));
-        diff.attached = partitions::look(client, &followed, partitions).await?;
+        diff.attached = partitions::diff(client, &followed, partitions).await?;
         drop(known);
         // New tables can wait. Other gaps cannot: after a restart, driftless no longer knows which partitions came with
         // rows.
@@ -397,18 +394,18 @@ impl Shared {
         } else if !self.may_pin(client).await? {
             diff.postpone();
         }
-        let concern = (diff.stuck > 0).then(|| {
+        let problem = (diff.blocked > 0).then(|| {
             format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
-        let stream = &self.options.stream;
-        gauge!(names::UNREPLICATED, "stream" => stream.clone()).set((diff.stuck + diff.added.len()) as f64);
-        self.set_concern(concern);
+        let unreplicated = diff.blocked + diff.added.len();
+        gauge!(names::UNREPLICATED, "stream" => self.options.stream.clone()).set(unreplicated as f64);
+        self.set_problem(problem);
         Ok(diff)
     }
 
     /// Whether the stream may stop for a new pin. A pin waits for all open transactions. If they do not end soon, the
-    /// stream continues until all that are open now have ended. Later transactions do not count, because short ones may
-    /// follow each other forever.
+    /// stream continues, and the pin is postponed until they have ended. Later transactions do not count, because short
+    /// ones may follow each other forever.
     async fn may_pin(&self, client: &Client) -> Result<bool> {
         let awaited = *lock(&self.awaited);
         match awaited {
@@ -422,9 +419,9 @@ impl Shared {
     }
 
     /// Stores the problem that an operator must solve, and logs it once.
-    fn set_concern(&self, concern: Option<String>) {
-        let before = std::mem::replace(&mut *lock(&self.concern), concern.clone());
-        if let Some(what) = concern.filter(|what| before.as_ref() != Some(what)) {
+    fn set_problem(&self, problem: Option<String>) {
+        let before = std::mem::replace(&mut *lock(&self.problem), problem.clone());
+        if let Some(what) = problem.filter(|what| before.as_ref() != Some(what)) {
             tracing::error!(stream = self.options.stream, "{what}");
         }
     }
@@ -454,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn relieved_source_gives_up_on_a_stalled_or_overfull_slot() {
+    fn relayed_source_gives_up_on_a_stalled_or_overfull_slot() {
         let limit = 100;
         for (looks, steps) in [
             (&[(120, 1)][..], &[Step::Warn][..]),
@@ -465,13 +462,13 @@ mod tests {
             (&[(60, 1), (120, 1), (120, 1)], &[Step::Warn, Step::Nothing, Step::GiveUp]),
             (&[(60, 1), (120, 2), (200, 3)], &[Step::Warn, Step::Nothing, Step::GiveUp]),
         ] {
-            let mut before = Seen { retention: Retention::Fine, confirmed: None };
+            let mut before = LastCheck { retention: Retention::Fine, confirmed: None };
             let made = looks.iter().map(|&(retained, confirmed)| {
                 let confirmed = Some(Lsn(confirmed));
                 let state = SlotState { retained: Some(retained), confirmed, ..SlotState::default() };
                 let (now, doubled) = (Retention::of(retained, limit), before.doubles_limit(&state, limit));
                 let step = Step::of(before.retention, now, doubled);
-                before = Seen { retention: now, confirmed };
+                before = LastCheck { retention: now, confirmed };
                 step
             });
             assert_eq!(made.collect::<Vec<_>>(), steps, "{looks:?}");

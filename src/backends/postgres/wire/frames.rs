@@ -1,10 +1,10 @@
 //! Splits a read buffer into the messages of a replication connection, without copying them.
 //!
-//! While a copy runs in both directions, the server sends `CopyData` (`d`). Its payload begins with `w` (a piece of the
+//! During streaming (`CopyBoth` mode), the server sends `CopyData` (`d`). Its payload begins with `w` (a piece of the
 //! log, here one pgoutput message) or `k` (keepalive). Between these messages, the server may send notices, parameter
 //! changes, an error, or the end of the copy (<https://www.postgresql.org/docs/current/protocol-replication.html>,
-//! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). A general parser
-//! fails at `CopyBothResponse`. This one looks at the header first, and returns an unknown message as [`Frame::Other`].
+//! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). The driver's
+//! parser fails at `CopyBothResponse`. This parser returns a message that it does not know as [`Frame::Other`].
 
 use super::Lsn;
 use super::read::Reader;
@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 
 /// Bytes before the payload of any message: tag and length.
 pub const HEADER: usize = 5;
-/// Bytes before the pgoutput message within a `w` frame: header, kind, start, end, clock.
+/// Bytes before the pgoutput message in a [`Frame::Data`]: the header, the tag `w`, two positions and a time.
 pub const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
 /// Microseconds between the Unix epoch and PostgreSQL's, 2000-01-01.
 pub const EPOCH_MICROS: i64 = 946_684_800_000_000;
@@ -22,7 +22,7 @@ pub const EPOCH_MICROS: i64 = 946_684_800_000_000;
 pub enum Frame<'a> {
     /// `w`: one message of the output plugin.
     Data {
-        /// The message's position in the log. Not monotonic: a transaction's changes come when it commits.
+        /// The message's position in the log. Positions can go back, because transactions arrive in commit order.
         start: Lsn,
         /// The output plugin's message.
         message: &'a [u8],
@@ -51,7 +51,7 @@ pub fn length(buf: &[u8]) -> Result<Option<usize>> {
     let length = i32::from_be_bytes([a, b, c, d]);
     match usize::try_from(length) {
         Ok(length) if length >= 4 => Ok(Some(length + 1)),
-        _ => Err(Error::corrupt("read from PostgreSQL: the server sent a message with an impossible length")),
+        _ => Err(Error::corrupt("cannot read from PostgreSQL: the server sent a message with an impossible length")),
     }
 }
 
@@ -63,7 +63,7 @@ pub fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
     let (Some(&tag), Some(body)) = (whole.first(), whole.get(HEADER..)) else { return Ok(None) };
     let frame = match tag {
         b'd' => data(body).ok_or_else(|| {
-            Error::corrupt("read from PostgreSQL: the server sent a broken frame of replication data")
+            Error::corrupt("cannot read from PostgreSQL: the server sent a broken frame of replication data")
         })?,
         b'W' => Frame::Began,
         b'c' => Frame::Done,
@@ -113,9 +113,9 @@ pub const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
 /// The fields of a server's error that may be shown: never detail, where or query, which can hold row values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
-    /// SQLSTATE.
+    /// The five-character error code (SQLSTATE).
     pub code: String,
-    /// Primary message.
+    /// The error's main text.
     pub message: String,
 }
 

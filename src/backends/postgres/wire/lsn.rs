@@ -18,7 +18,7 @@ pub struct Lsn(pub u64);
 const WIDTH: usize = 17;
 
 impl Lsn {
-    /// The position 0, which the server calls invalid.
+    /// The position 0, which PostgreSQL uses for "no position".
     pub const INVALID: Self = Self(0);
 
     /// Returns the fixed-width form `XXXXXXXX/XXXXXXXX` in upper-case hexadecimal, which sorts bytewise in log order.
@@ -41,7 +41,7 @@ impl Lsn {
     pub fn of(position: &Position) -> Result<Option<Self>> {
         let broken = || {
             Error::corrupt(format!(
-                "read position {position} of the PostgreSQL stream: expected a position like @00000000/016B3748"
+                "cannot read position {position} of the PostgreSQL stream: expected a position like @00000000/016B3748"
             ))
         };
         match position {
@@ -76,7 +76,7 @@ impl FromStr for Lsn {
         };
         text.split_once('/')
             .and_then(|(high, low)| Some(Self(half(high)? << 32 | half(low)?)))
-            .ok_or_else(|| Error::corrupt("read a log position of PostgreSQL: expected a position like 0/16B3748"))
+            .ok_or_else(|| Error::corrupt("cannot read a WAL position: expected a position like 0/16B3748"))
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Formats: <https://www.postgresql.org/docs/current/protocol-logicalrep-message-formats.html>. From version 2 on, a
 //! streamed transaction comes in chunks. Within a chunk, changes, relations and types carry the xid of their
-//! subtransaction. Only the caller knows where chunks begin and end, so it passes `streamed`. Tuples are checked to
-//! their end but not taken apart: their bytes become the body of a change unchanged.
+//! subtransaction. Only the caller knows where chunks begin and end, so it passes `streamed`. The parser checks the
+//! lengths in a tuple, but does not decode its values. The bytes of the tuple become the body of a change.
 
 use super::Lsn;
 use super::frames::EPOCH_MICROS;
@@ -18,14 +18,14 @@ pub struct Tuple<'a> {
     pub body: &'a [u8],
     /// The number of columns.
     pub columns: u16,
-    /// Whether a column is marked as unchanged, so that its value is missing.
-    pub holes: bool,
+    /// Whether the server omitted a value. It omits large values that an update did not change.
+    pub has_omitted: bool,
 }
 
 /// The old row of an update or delete, as far as the server sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Old<'a> {
-    /// Nothing: the columns of the table's replica identity did not change.
+    /// The server sent no old row, because the columns of the replica identity did not change.
     Same,
     /// `K`: the columns of the table's replica identity; all others are null.
     Key(Tuple<'a>),
@@ -94,7 +94,7 @@ pub enum Message<'a> {
         /// The position after the transaction's commit record.
         end: Lsn,
     },
-    /// `O`: the transaction came to this server from another one.
+    /// `O`: the transaction was replicated to this server from another server.
     Origin,
     /// `R`: a table's description.
     Relation(Relation<'a>),
@@ -175,7 +175,7 @@ impl Relations<'_> {
     }
 }
 
-/// The number of bytes at the start of a change that [`table_of`] needs.
+/// How many bytes [`table_of`] needs from the start of an insert, update or delete message.
 pub const TABLE_WITHIN: usize = 1 + 4 + 4;
 
 /// Returns the oid of a change's table, from the first [`TABLE_WITHIN`] bytes.
@@ -190,17 +190,17 @@ pub fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
     rest.u32()
 }
 
-/// Parses one message. Pass `streamed` between a stream start and a stream stop. Also returns the xid that a streamed
-/// change carries, or 0.
+/// Parses one message. Set `streamed` if the message comes between [`Message::StreamStart`] and
+/// [`Message::StreamStop`]. Returns the xid that such a streamed change carries (otherwise 0), and the message.
 ///
 /// # Errors
-/// Corrupt if it is not a message of versions 1 to 4, or if bytes are missing or left over.
+/// Corrupt if `message` is not a message of protocol versions 1 to 4, or if bytes are missing or left over.
 #[inline]
 pub fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
     let mut rest = Reader(message);
     parse_from(&mut rest, streamed).filter(|_| rest.0.is_empty()).ok_or_else(|| {
         let kind = message.first().map_or_else(String::new, |&kind| format!(" of kind {:?}", char::from(kind)));
-        Error::corrupt(format!("read the PostgreSQL stream: a message{kind} is damaged or unknown"))
+        Error::corrupt(format!("cannot read the PostgreSQL stream: a message{kind} is damaged or unknown"))
     })
 }
 
@@ -327,7 +327,7 @@ fn new_tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
 fn tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
     let whole = rest.0;
     let columns = rest.u16()?;
-    let mut holes = false;
+    let mut has_omitted = false;
     for _ in 0..columns {
         match rest.u8()? {
             b'b' | b't' => {
@@ -335,12 +335,12 @@ fn tuple<'a>(rest: &mut Reader<'a>) -> Option<Tuple<'a>> {
                 rest.take(length as usize)?;
             }
             b'n' => {}
-            b'u' => holes = true,
+            b'u' => has_omitted = true,
             _ => return None,
         }
     }
     let body = whole.get(..whole.len() - rest.0.len())?;
-    Some(Tuple { body, columns, holes })
+    Some(Tuple { body, columns, has_omitted })
 }
 
 #[cfg(test)]

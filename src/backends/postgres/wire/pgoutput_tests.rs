@@ -69,11 +69,14 @@ fn recorded_messages_are_parsed() {
         [(true, "key", 17, -1), (false, "value", 17, -1), (false, "expires", 1184, -1), (false, "m", 16386, -1)];
     assert_eq!(columns, expected);
     assert!(
-        matches!(parsed[3].1, Message::Update { old: Old::Same, new: Tuple { holes: true, columns: 4, .. }, .. }),
+        matches!(parsed[3].1, Message::Update { old: Old::Same, new: Tuple { has_omitted: true, columns: 4, .. }, .. }),
         "{text}"
     );
     assert!(matches!(parsed[4].1, Message::Commit { end: Lsn(0x0192_bad8) }), "{text}");
-    assert!(matches!(parsed[5].1, Message::Update { old: Old::Key(_), new: Tuple { holes: false, .. }, .. }), "{text}");
+    assert!(
+        matches!(parsed[5].1, Message::Update { old: Old::Key(_), new: Tuple { has_omitted: false, .. }, .. }),
+        "{text}"
+    );
     let Message::Delete { relation: 0x4007, old: Old::Key(old) } = parsed[6].1 else { panic!("{text}") };
     assert_eq!(old.body, &bytes("0004 62 00000002 2f62 6e 6e 6e")[..]);
     let Message::Truncate(relations) = parsed[7].1 else { panic!("{text}") };

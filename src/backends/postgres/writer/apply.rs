@@ -3,13 +3,14 @@
 //! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
 //! out large (TOASTed) values that did not change. There are four ways to write rows; if a unique constraint refuses
 //! one way, the writer tries the next. The ways differ in cost, and in the conflicts that they avoid. Invariant: all
-//! ways but [`Way::MakeRoom`] leave the same rows.
+//! ways except [`Way::MakeRoom`] have the same result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::types::ToSql;
 
+use super::arrays::RawValue;
 use super::feed::{Rows, Sender};
 use super::locks;
 use super::pipeline::{Failure, Step};
@@ -29,23 +30,24 @@ pub enum Way {
     Upsert,
     /// Deletes all keys of the commit, then inserts the final rows. Works when a unique value moves between rows.
     Replace,
-    /// Like `Replace`. If an incoming row conflicts with an existing row, driftless also discards the outdated one of
-    /// the two: see [`super::conflicts`].
+    /// Deletes all keys of the commit, then inserts the final rows. If an incoming row still conflicts with an existing
+    /// row, discards the outdated one of the two: see [`super::conflicts`].
     MakeRoom,
 }
 
-/// LIMIT: the least number of new rows for a COPY. Fewer rows are upserted as arrays, which costs no extra round trip.
+/// LIMIT: the minimum number of new rows for a COPY. Fewer rows are sent as array parameters, which costs no extra
+/// round trip.
 const COPY_ROWS: usize = 500;
 
 /// Selected columns of selected changes, as the input of a statement. The key columns come first, if `key` is set.
-pub struct Parts<'a> {
+pub struct Projection<'a> {
     /// The changes.
     pub sorted: &'a Sorted<'a>,
     /// How rows of the changes' table are written.
     pub binding: &'a Binding,
     /// The indexes of the changes in `sorted`.
     pub rows: &'a [u32],
-    /// The key whose columns come first, if any.
+    /// Which of a change's two keys supplies the first columns; `None` for no key columns.
     pub key: Option<Key>,
     /// The columns of the body, by index in the table's definition, in ascending order.
     pub columns: &'a [usize],
@@ -55,9 +57,9 @@ pub struct Parts<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Key {
     /// The row's key after the change.
-    Own,
+    New,
     /// The row's key before the change.
-    Older,
+    Old,
 }
 
 /// Calls `value` for each column of `key`, with the column's index in the key. Returns the number of columns.
@@ -74,7 +76,7 @@ pub fn key_values(
     Ok(binding.shape.key.len())
 }
 
-impl Rows for Parts<'_> {
+impl Rows for Projection<'_> {
     fn count(&self) -> usize {
         self.rows.len()
     }
@@ -84,15 +86,15 @@ impl Rows for Parts<'_> {
         let (mut position, mut bytes) = (0, 0);
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
-            let key = if which == Key::Older { row.from.unwrap_or(row.key) } else { row.key };
+            let key = if which == Key::Old { row.from.unwrap_or(row.key) } else { row.key };
             position = key_values(self.binding, key, value)?;
             bytes += key.len();
         }
         if !self.columns.is_empty() {
             let body = self.sorted.body(index);
-            let mut wanted = self.columns.iter().copied().peekable();
+            let mut selected = self.columns.iter().copied().peekable();
             for (column, own) in Columns::expect(body, self.binding.map.len())?.enumerate() {
-                if wanted.next_if_eq(&column).is_some() {
+                if selected.next_if_eq(&column).is_some() {
                     value(position, own?)?;
                     position += 1;
                 }
@@ -100,19 +102,6 @@ impl Rows for Parts<'_> {
             bytes += body.len();
         }
         Ok(bytes)
-    }
-}
-
-/// A value in the server's answer, as raw bytes.
-pub struct Raw<'a>(pub &'a [u8]);
-
-impl<'a> FromSql<'a> for Raw<'a> {
-    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
-        Ok(Self(raw))
-    }
-
-    fn accepts(_: &Type) -> bool {
-        true
     }
 }
 
@@ -164,14 +153,19 @@ impl Sender<'_> {
 
     async fn delete(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
-        let rows = Parts { sorted, binding, rows, key: Some(Key::Own), columns: &[] };
-        let key = &binding.shape.key;
-        let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
-        self.run(binding, key, key.len(), &rows, Step::Data, &text).await
+        self.delete_keys(binding, &Projection { sorted, binding, rows, key: Some(Key::New), columns: &[] }).await
     }
 
-    /// Reads the values that the stream left out (unchanged TOAST values) from the destination. Only rows that are
-    /// inserted again need them: rows with a new key, and all rows in [`Way::Replace`] and [`Way::MakeRoom`].
+    /// Deletes the destination's rows that have one of the `keys`.
+    pub async fn delete_keys(&mut self, binding: &Binding, keys: &dyn Rows) -> Result<(), Failure> {
+        let key = &binding.shape.key;
+        let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
+        self.run(binding, key, key.len(), keys, Step::Data, &text).await
+    }
+
+    /// Reads from the destination the values that the stream left out (unchanged TOAST values). Only updates that are
+    /// written as a delete and an insert need them. Those are updates that change the key, and all updates in
+    /// [`Way::Replace`] and [`Way::MakeRoom`].
     async fn fill(&mut self, sorted: &mut Sorted<'_>, way: Way) -> Result<(), Failure> {
         for position in 0..sorted.groups.len() {
             let group = &sorted.groups[position];
@@ -182,13 +176,13 @@ impl Sender<'_> {
             if !rows.is_empty() {
                 let binding = Arc::clone(&group.binding);
                 self.pipeline.about = Some(Arc::clone(&binding.target));
-                self.read(sorted, &binding, &rows).await?;
+                self.read_missing(sorted, &binding, &rows).await?;
             }
         }
         Ok(())
     }
 
-    async fn read(&mut self, sorted: &mut Sorted<'_>, binding: &Binding, rows: &[u32]) -> Result<(), Failure> {
+    async fn read_missing(&mut self, sorted: &mut Sorted<'_>, binding: &Binding, rows: &[u32]) -> Result<(), Failure> {
         let mut missing: Vec<usize> = Vec::new();
         for &row in rows {
             for column in missing_columns(sorted.body(row), binding)? {
@@ -199,26 +193,26 @@ impl Sender<'_> {
         }
         if !binding.in_arrays(&binding.shape.key) {
             return Err(Error::config(format!(
-                "read rows of table {:?} of the destination: rows arrive without their large values, and driftless \
-                 cannot look those up by a key column of an array type: set REPLICA IDENTITY FULL at the source",
+                "cannot read rows of table {:?} of the destination: the source's updates omit unchanged large \
+                 values, and driftless cannot look them up because the table's key has an array column; set \
+                 REPLICA IDENTITY FULL at the source",
                 binding.target.name
             ))
             .into());
         }
-        let wanted: Vec<(&str, Form)> =
-            missing.iter().map(|&column| (&*binding.column(column).quoted, binding.form(column))).collect();
-        let parts = Parts { sorted, binding, rows, key: Some(Key::Older), columns: &[] };
+        let selected = binding.selection(&missing);
+        let input = Projection { sorted, binding, rows, key: Some(Key::Old), columns: &[] };
         let key = &binding.shape.key;
-        let text = |feed: &sql::Feed<'_>| sql::read(&binding.target.rows, feed, &wanted);
-        let found = self.ask(&parts, key, key.len(), &text).await?;
+        let text = |feed: &sql::Feed<'_>| sql::read(&binding.target.rows, feed, &selected);
+        let found = self.query_about(&input, key, key.len(), &text).await?;
         if found.len() != rows.len() {
             return Err(Failure::MissingRow);
         }
         for (index, row) in &found {
             let mut older = HashMap::new();
             for (position, &column) in missing.iter().enumerate() {
-                let raw: Option<Raw<'_>> = get(row, position + 1)?;
-                let value = raw.map_or(Value::Null, |raw| match wanted[position].1 {
+                let raw: Option<RawValue<'_>> = get(row, position + 1)?;
+                let value = raw.map_or(Value::Null, |raw| match selected[position].1 {
                     Form::Binary => Value::Binary(raw.0),
                     Form::Text => Value::Text(raw.0),
                 });
@@ -229,25 +223,25 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Runs a query about the changes in `parts`. `columns`, `keys` and `text` are as in [`Sender::run`]. The answer's
-    /// first column is the number of a change in `parts`, counted from 1. Returns each row of the answer with the index
-    /// of its change.
-    pub async fn ask(
+    /// Runs a query over the changes in `input`. Returns each result row with the index of the change that it belongs
+    /// to. For that, the query must select the change's number in `input`, counted from 1, as its first column. `text`
+    /// builds the query; see [`Sender::run`] for `columns` and `keys`.
+    pub async fn query_about(
         &mut self,
-        parts: &Parts<'_>,
+        input: &Projection<'_>,
         columns: &[usize],
         keys: usize,
         text: &(dyn Fn(&sql::Feed<'_>) -> String + Sync),
     ) -> Result<Vec<(u32, tokio_postgres::Row)>, Failure> {
-        let (_, feed, arrays) = self.array_feed(parts.binding, columns, keys, parts, 0, usize::MAX)?;
+        let (_, feed, arrays) = self.array_feed(input.binding, columns, keys, input, 0, usize::MAX)?;
         let statement = self.pipeline.check(self.session.prepare(&text(&feed)).await, Step::Data).await?;
         let parameters: Vec<&(dyn ToSql + Sync)> = arrays.iter().map(|array| array as _).collect();
         let found = self.session.client.query(&statement, &parameters).await;
         let found = self.pipeline.check(found, Step::Data).await?;
         let with_change = |row: tokio_postgres::Row| {
             let ordinal: i64 = get(&row, 0)?;
-            let change = usize::try_from(ordinal - 1).ok().and_then(|position| parts.rows.get(position).copied());
-            let unknown = || Error::corrupt("read rows: the server returned an unknown row number");
+            let change = usize::try_from(ordinal - 1).ok().and_then(|position| input.rows.get(position).copied());
+            let unknown = || Error::corrupt("cannot read rows: the server returned an unknown row number");
             Ok((change.ok_or_else(unknown)?, row))
         };
         Ok(found.into_iter().map(with_change).collect::<Result<_>>()?)
@@ -269,7 +263,7 @@ impl Sender<'_> {
             }
             let key = binding.shape.key.len();
             let columns: Vec<usize> = binding.shape.key.iter().chain(&set).copied().collect();
-            let rows = Parts { sorted, binding, rows: &rows, key: Some(Key::Own), columns: &set };
+            let rows = Projection { sorted, binding, rows: &rows, key: Some(Key::New), columns: &set };
             let text = |feed: &sql::Feed<'_>| sql::update(&binding.target.rows, feed, key);
             self.run(binding, &columns, key, &rows, Step::Patch, &text).await?;
         }
@@ -282,7 +276,8 @@ impl Sender<'_> {
         let rest: Vec<u32> = [&group.puts[..], &group.moved].concat();
         if !binding.keyed || !binding.updatable() {
             let rows = [&rest[..], &group.fresh].concat();
-            // During a load the table has no key. Each row comes once, so there is nothing to delete.
+            // During the first copy, a new table has no unique index yet. Each row comes once, so there is nothing to
+            // delete.
             if binding.keyed {
                 self.delete(sorted, group, &rows).await?;
             }
@@ -298,7 +293,7 @@ impl Sender<'_> {
         if !direct {
             return self.upsert(sorted, group, &[new, rest].concat()).await;
         }
-        self.bindings.tried.push(target.oid);
+        self.bindings.copied_into.push(target.oid);
         self.upsert(sorted, group, &rest).await?;
         self.insert(sorted, group, &new).await
     }
@@ -306,7 +301,7 @@ impl Sender<'_> {
     async fn upsert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let rows = Parts { sorted, binding, rows, key: None, columns: &columns };
+        let rows = Projection { sorted, binding, rows, key: None, columns: &columns };
         let (key, overriding) = (&binding.shape.key, binding.overriding());
         let text = |feed: &sql::Feed<'_>| sql::upsert(&binding.target.sql, feed, key, overriding, binding.skip_equal);
         self.run(binding, &columns, 0, &rows, Step::Data, &text).await
@@ -316,7 +311,7 @@ impl Sender<'_> {
     async fn insert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let bodies = Parts { sorted, binding, rows, key: None, columns: &columns };
+        let bodies = Projection { sorted, binding, rows, key: None, columns: &columns };
         if rows.len() >= COPY_ROWS
             && let Some(form) = binding.one_form()
         {

@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{BufMut, BytesMut};
-use tokio_postgres::types::{Format, IsNull, ToSql, Type};
+use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
 use super::sql::Form;
 use crate::backends::postgres::rowcodec::Value;
@@ -22,6 +22,8 @@ use crate::error::{Error, Result};
 const HEADER: usize = 20;
 /// OID of type `text`, for the elements of text arrays.
 pub const TEXT_OID: u32 = 25;
+const LEFT_OUT: &str = "cannot write a row: the stream left out a value";
+const MIXED_FORMS: &str = "cannot write rows: a column is text in one row and binary in another";
 
 /// Keeps buffers for reuse.
 #[derive(Clone, Default)]
@@ -56,7 +58,7 @@ pub struct Array {
 }
 
 impl Array {
-    /// Creates a column without values, in a buffer from `buffers`.
+    /// Creates an empty array, in a buffer from `buffers`.
     pub fn new(buffers: &BufferPool) -> Self {
         let mut bytes = buffers.take();
         bytes.resize(HEADER, 0);
@@ -66,7 +68,7 @@ impl Array {
     /// Appends the value of the next row.
     ///
     /// # Errors
-    /// Corrupt for a value that the stream left out, and for a value in another form than those before it.
+    /// Corrupt for a value that the stream left out, and if text values and binary values are mixed.
     pub fn push(&mut self, value: Value<'_>) -> Result<()> {
         self.rows += 1;
         let (form, bytes) = match value {
@@ -77,10 +79,10 @@ impl Array {
                 self.bytes.put_i32(-1);
                 return Ok(());
             }
-            Value::Unchanged => return Err(Error::corrupt("write a row: the stream left out a value")),
+            Value::Unchanged => return Err(Error::corrupt(LEFT_OUT)),
         };
         if *self.form.get_or_insert(form) != form {
-            return Err(Error::corrupt("write rows: a column is text in one row and binary in another"));
+            return Err(Error::corrupt(MIXED_FORMS));
         }
         put_bytes(&mut self.bytes, bytes)
     }
@@ -90,8 +92,8 @@ impl Array {
         self.form.unwrap_or(unknown)
     }
 
-    /// Returns the array as a parameter. `element` is the OID of the type of binary values; text values go as an array
-    /// of text. `unknown` is the form if all values are NULL.
+    /// Returns the array as a parameter. Binary values become an array of the type whose OID is `element`; text values
+    /// become an array of `text`. If all values are NULL, `unknown` says which of the two forms to use.
     pub fn finish(mut self, element: u32, unknown: Form) -> Parameter {
         if self.rows == 0 {
             // An array without elements has no dimensions.
@@ -111,13 +113,12 @@ impl Array {
 }
 
 fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
-    let len = i32::try_from(bytes.len()).map_err(|_| Error::corrupt("write a row: a value is larger than 2 GiB"))?;
-    out.put_i32(len);
+    out.put_i32(i32::try_from(bytes.len()).map_err(|_| Error::corrupt("cannot send a value: it is over 2 GiB"))?);
     out.put_slice(bytes);
     Ok(())
 }
 
-/// A parameter whose bytes are already encoded, whatever type the statement expects.
+/// A parameter of a statement that is already in binary form. The driver does not check its type.
 pub struct Parameter {
     bytes: Vec<u8>,
     buffers: BufferPool,
@@ -169,6 +170,19 @@ impl ToSql for Parameter {
     tokio_postgres::types::to_sql_checked!();
 }
 
+/// A value in the server's answer, as raw bytes.
+pub struct RawValue<'a>(pub &'a [u8]);
+
+impl<'a> FromSql<'a> for RawValue<'a> {
+    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn StdError + Sync + Send>> {
+        Ok(Self(raw))
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+}
+
 /// Writes the beginning of COPY data to `out`.
 pub fn copy_header(out: &mut BytesMut, form: Form) {
     if form == Form::Binary {
@@ -187,18 +201,18 @@ pub fn copy_trailer(out: &mut BytesMut, form: Form) {
 /// Writes the beginning of a row of COPY data to `out`.
 pub fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
     if form == Form::Binary {
-        out.put_i16(
-            i16::try_from(columns).map_err(|_| Error::corrupt("write a row: it has more than 32 767 columns"))?,
-        );
+        let too_many = |_| Error::corrupt("cannot write a row: it has more than 32 767 columns");
+        out.put_i16(i16::try_from(columns).map_err(too_many)?);
     }
     Ok(())
 }
 
-/// Appends a value to a row of COPY data in `form`. `own` is the form that the column's values must have. `last` marks
-/// the last value of the row. In binary COPY data, only a column of type text can take a text value.
+/// Appends a value to a row of COPY data. `form` is the form of the whole COPY, and `own` is the form that this
+/// column's values must have. `last` is set for the last value of the row. In binary COPY data, only a column of type
+/// text can take a text value.
 ///
 /// # Errors
-/// Corrupt for a value that the stream left out, and for a value in the other form.
+/// Corrupt for a value that the stream left out, and for a value that is not in the form `own`.
 pub fn copy_value(out: &mut BytesMut, form: Form, own: Option<Form>, value: Value<'_>, last: bool) -> Result<()> {
     match (form, own, value) {
         (Form::Binary, _, Value::Null) => out.put_i32(-1),
@@ -206,8 +220,8 @@ pub fn copy_value(out: &mut BytesMut, form: Form, own: Option<Form>, value: Valu
         (Form::Binary, Some(Form::Binary), Value::Binary(bytes)) => put_bytes(out, bytes)?,
         (Form::Binary, Some(Form::Text), Value::Text(bytes)) => put_bytes(out, bytes)?,
         (Form::Text, Some(Form::Text), Value::Text(bytes)) => escape(out, bytes),
-        (_, _, Value::Unchanged) => return Err(Error::corrupt("write a row: the stream left out a value")),
-        _ => return Err(Error::corrupt("write rows: a column is text in one row and binary in another")),
+        (_, _, Value::Unchanged) => return Err(Error::corrupt(LEFT_OUT)),
+        _ => return Err(Error::corrupt(MIXED_FORMS)),
     }
     if form == Form::Text {
         out.put_u8(if last { b'\n' } else { b'\t' });

@@ -12,14 +12,14 @@ use crate::backends::postgres::{kvrow, name};
 use crate::error::{Error, Result};
 use crate::model::{Layout, Table};
 
-/// What one session knows of the destination's tables.
+/// One session's cache of the destination's table definitions.
 #[derive(Default)]
 pub struct Bindings {
     bound: Vec<Arc<Binding>>,
     targets: Vec<Arc<Target>>,
     pauses: HashMap<u32, Pause>,
     /// OIDs of the tables that the last attempt wrote by COPY.
-    pub tried: Vec<u32>,
+    pub copied_into: Vec<u32>,
     /// How many times the writer has added a column to a table. Older bindings lack the new column.
     pub widened: u64,
 }
@@ -35,7 +35,7 @@ impl Bindings {
     /// LIMIT: cached bindings, one for each recent definition of a table. A full cache is emptied.
     const KEPT: usize = 1024;
     /// LIMIT: the first and the longest pause after a failed COPY, in commits. Each failure doubles the pause. A failed
-    /// try costs as much as a commit.
+    /// COPY costs as much as a commit.
     const PAUSES: (u32, u32) = (8, 1024);
 
     /// Returns the binding of a source's table, which says how its rows are written.
@@ -76,12 +76,13 @@ impl Bindings {
     }
 
     fn shape(&self, session: &Session, layout: Layout, table: &Arc<Table>) -> Result<Arc<Shape>> {
-        // Every page of a scan brings the same table as a new object. Its shape is decoded only once.
+        // Every page of a scan brings a new `Table` object for the same table. Reuse the shape that was already
+        // decoded.
         if let Some(same) = self.bound.iter().rfind(|bound| bound.table == *table) {
             return Ok(Arc::clone(&same.shape));
         }
         match (layout, Shape::of(table)) {
-            // A body from another kind of store is a row of `kv` as Teleport writes it.
+            // A body from another backend is a row of `kv` as Teleport writes it.
             (Layout::Teleport, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
             (_, shape) => shape,
         }
@@ -94,7 +95,7 @@ impl Bindings {
         }
         let found = Target::find(session, schema, name).await?;
         let target = Arc::new(found.ok_or_else(|| {
-            Error::refused(format!("write to table {full:?} of the destination: there is no such table"))
+            Error::refused(format!("cannot write to table {full:?} of the destination: there is no such table"))
         })?);
         self.targets.push(Arc::clone(&target));
         Ok(target)
@@ -118,12 +119,12 @@ impl Bindings {
 
     /// Records that the last attempt to write a commit failed on a duplicate key. Returns whether that attempt used
     /// COPY. If so, the next commits do not try COPY into the same tables.
-    pub fn collided(&mut self) -> bool {
-        for &oid in &self.tried {
+    pub fn record_collision(&mut self) -> bool {
+        for &oid in &self.copied_into {
             let pause = self.pauses.entry(oid).or_default();
             pause.length = (pause.length * 2).clamp(Self::PAUSES.0, Self::PAUSES.1);
             pause.left = pause.length;
         }
-        !self.tried.is_empty()
+        !self.copied_into.is_empty()
     }
 }

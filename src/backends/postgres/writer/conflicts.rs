@@ -1,54 +1,45 @@
 //! Resolves conflicts on a unique or exclusion constraint between an incoming row and an existing row. Only used until
 //! the copy is consistent.
 //!
-//! Each row may be right, but at a different moment: the source changes while it is copied, and the tail begins with
-//! changes that the copy has already seen. So driftless asks the source for both rows as they are now. Invariant:
-//! driftless removes or leaves out the row that the source no longer has in this state. The stream brings that row's
-//! current state later. If the source has both rows, driftless removes neither and fails, because only the destination
-//! has the constraint. If driftless writes a past state from a journal, there is no source to ask. Then it removes the
-//! destination's row.
+//! The source may have had both rows, but at different times. It changes during the first copy, and the stream then
+//! repeats changes that the copy already contains. So driftless asks the source for both rows as they are now.
+//! Invariant: driftless discards only the outdated row, whose values the source no longer has. The stream brings that
+//! row's current state later. If the source has both rows, driftless removes neither and fails, because only the
+//! destination has the constraint. If driftless writes a past state from a journal, there is no source to ask. Then it
+//! removes the destination's row.
 //!
 //! The server evaluates the constraint, so this also works for partial indexes, expressions and exclusions.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 
-use super::apply::{Parts, Raw, key_values};
+use super::apply::{Projection, key_values};
+use super::arrays::RawValue;
 use super::feed::{Rows, Sender};
 use super::pipeline::{Failure, Step};
 use super::session::get;
 use super::sort::{Group, Sorted};
-use super::sql::{self, Form};
+use super::sql;
 use super::target::Binding;
-use crate::backends::postgres::rowcodec::{Columns, Value, push_key_column};
+use crate::backends::postgres::rowcodec::{Columns, Value, push_bytes};
 use crate::backends::postgres::shape::Shape;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Row};
-use crate::store::Store;
 
 /// LIMIT: pairs of rows in one query to the source. The answer is held in memory.
 const PAIRS: usize = 256;
 
-/// Decides which of two conflicting rows is outdated.
-pub struct Resolver {
-    /// The source's current rows, if the source can be asked.
-    pub source: Option<Arc<dyn Store>>,
-    /// Whether driftless also writes the source's later changes. Only then may it leave out an incoming row.
-    pub followed: bool,
-}
-
 /// A unique or exclusion constraint, or a unique index.
-pub struct Constraint {
+struct Constraint {
     name: String,
     /// Columns or expressions, each with its operator. Two rows conflict if all these operators return true for them.
-    pub elements: Vec<(String, String)>,
+    elements: Vec<(String, String)>,
     /// The condition under which the constraint applies to a row, as SQL; `None` if it applies to all rows.
-    pub predicate: Option<String>,
+    predicate: Option<String>,
     /// All columns that the constraint reads.
     columns: Vec<String>,
 }
 
-/// An incoming row, and an existing one that conflicts with it.
+/// An incoming row, and an existing row that conflicts with it.
 struct Pair {
     row: u32,
     /// The existing row's key.
@@ -97,8 +88,8 @@ impl Sender<'_> {
         for constraint in self.constraints(binding).await? {
             let columns: Option<Vec<usize>> =
                 constraint.columns.iter().map(|name| binding.shape.column(name)).collect();
-            // Skip the constraint if the stream lacks one of its columns, or if one holds arrays. The server then
-            // refuses a row that violates it.
+            // Skip the constraint if the stream lacks one of its columns, or if such a column has an array type. The
+            // server then refuses a row that violates the constraint.
             let Some(mut columns) = columns.filter(|columns| binding.in_arrays(columns)) else { continue };
             columns.sort_unstable();
             let pairs = self.pairs(sorted, binding, &rows, &constraint, &columns).await?;
@@ -112,7 +103,7 @@ impl Sender<'_> {
                 let keys: Vec<&[u8]> = keys.into_iter().collect();
                 // Read both rows at once. Between two reads, a value could move from one row to the other, and so
                 // appear in both.
-                let now = match &self.resolver.source {
+                let now = match &self.source {
                     Some(source) => source.get(&binding.table, &keys, Batch::unpooled()).await?,
                     None => Batch::unpooled(),
                 };
@@ -121,7 +112,7 @@ impl Sender<'_> {
                     let own = body_values(sorted.body(pair.row), &columns)?;
                     match (now.has(&pair.key, &pair.values)?, now.has(sorted.key(pair.row), &own)?) {
                         (true, true) => return Err(both_rows_current(binding, &constraint).into()),
-                        (true, false) if self.resolver.followed => {
+                        (true, false) if self.follows_changes => {
                             left_out.insert(pair.row);
                         }
                         _ => outdated.push(pair.key.clone()),
@@ -130,11 +121,10 @@ impl Sender<'_> {
             }
             tracing::info!(
                 table = %binding.target.name, constraint = %constraint.name, removed = outdated.len(), left_out = left_out.len(),
-                "unique values conflict: removed or left out outdated rows; their newer changes will follow"
+                "deleted or skipped outdated rows that conflict with other rows on a unique value; the stream brings \
+                 their current state later"
             );
-            let (keys, key) = (Keys { binding, keys: &outdated }, &binding.shape.key);
-            let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
-            self.run(binding, key, key.len(), &keys, Step::Data, &text).await?;
+            self.delete_keys(binding, &Keys { binding, keys: &outdated }).await?;
             rows.retain(|row| !left_out.contains(row));
         }
         Ok(rows)
@@ -160,21 +150,19 @@ impl Sender<'_> {
         constraint: &Constraint,
         columns: &[usize],
     ) -> Result<Vec<Pair>, Failure> {
-        let parts = Parts { sorted, binding, rows, key: None, columns };
+        let input = Projection { sorted, binding, rows, key: None, columns };
         let key = &binding.shape.key;
-        let wanted: Vec<(&str, Form)> =
-            key.iter().chain(columns).map(|&column| (&*binding.column(column).quoted, binding.form(column))).collect();
+        let selected = binding.selection(&[&key[..], columns].concat());
         let (elements, within) = (&constraint.elements, constraint.predicate.as_deref());
-        let text = |feed: &sql::Feed<'_>| sql::conflicts(&binding.target.rows, feed, elements, within, &wanted);
-        let found = self.ask(&parts, columns, 0, &text).await?;
+        let text = |feed: &sql::Feed<'_>| sql::conflicts(&binding.target.rows, feed, elements, within, &selected);
+        let found = self.query_about(&input, columns, 0, &text).await?;
         let pair = |(change, row): &(u32, tokio_postgres::Row)| {
-            let value =
-                |position: usize| get::<Option<Raw<'_>>>(row, position + 1).map(|raw| raw.map(|raw| raw.0.to_vec()));
+            let value = |at: usize| get::<Option<RawValue<'_>>>(row, at + 1).map(|raw| raw.map(|raw| raw.0.to_vec()));
             let mut other = Vec::new();
             for position in 0..key.len() {
-                push_key_column(&mut other, &value(position)?.unwrap_or_default());
+                push_bytes(&mut other, &value(position)?.unwrap_or_default());
             }
-            let values = (key.len()..wanted.len()).map(value).collect::<Result<_>>()?;
+            let values = (key.len()..selected.len()).map(value).collect::<Result<_>>()?;
             Ok(Pair { row: *change, key: other, values })
         };
         Ok(found.iter().map(pair).collect::<Result<_>>()?)
@@ -195,7 +183,7 @@ impl<'a> SourceRows<'a> {
             None => Vec::new(),
             Some(row) => {
                 let shape = Shape::of(row.table)?;
-                // The source may have dropped a column since this change. Then no current row has it.
+                // The source may have dropped a column since this change. Then no current row has that column.
                 let position =
                     |&column: &usize| shape.column(&binding.shape.columns[column].name).unwrap_or(usize::MAX);
                 columns.iter().map(position).collect()
@@ -219,8 +207,8 @@ fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
 
 fn both_rows_current(binding: &Binding, constraint: &Constraint) -> Error {
     Error::rejected(format!(
-        "write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, which \
-         only the destination has: drop this constraint or index there, and start again",
+        "cannot write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, \
+         which only the destination has; drop this constraint or index there, and start again",
         binding.target.name, constraint.name
     ))
 }

@@ -14,11 +14,11 @@ use crate::store::Store;
 pub struct Destination {
     /// How to reach the destination's server.
     pub endpoint: Endpoint,
-    /// The layout of the items.
+    /// Whether the database holds Teleport's table `kv`, or copies of the source's own tables.
     pub layout: Layout,
     /// Whether the database receives Teleport's audit events.
     pub is_audit: bool,
-    /// See [`Options::has_siblings`].
+    /// Whether other streams write to the same tables, each with its share of the keys: see [`Options::has_siblings`].
     pub has_siblings: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
@@ -35,19 +35,10 @@ impl Destination {
     /// # Errors
     /// Config for a connection string that cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
+        let Options { layout, is_audit, has_siblings, memory, .. } = *options;
         let endpoint = Endpoint::new(options)?;
-        let (generation, fitted) = (AtomicU64::new(0), Mutex::default());
-        let source = Mutex::default();
-        Ok(Self {
-            endpoint,
-            layout: options.layout,
-            is_audit: options.is_audit,
-            has_siblings: options.has_siblings,
-            memory: options.memory,
-            generation,
-            fitted,
-            source,
-        })
+        let (generation, fitted, source) = Default::default();
+        Ok(Self { endpoint, layout, is_audit, has_siblings, memory, generation, fitted, source })
     }
 
     /// Keeps the store in which writers look up the source's current rows: see [`crate::sink::Sink::attach_source`].
@@ -56,7 +47,7 @@ impl Destination {
     }
 
     /// Returns the store with the source's current rows, if the pipeline can read them. Always `None` in Teleport's
-    /// layout, whose items may come from any kind of store.
+    /// layout, whose items may come from any backend.
     pub fn source(&self) -> Option<Arc<dyn Store>> {
         let source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
         source.clone().filter(|_| self.layout == Layout::Raw)
@@ -68,13 +59,13 @@ impl Destination {
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
-    /// Returns the source's table `table` as it was at the last call of [`Destination::record_fit`], if there was one.
+    /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
     pub fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
         self.fitted.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
     }
 
-    /// Returns a number that rises when driftless creates tables or builds their keys, so that writers look them up
-    /// again.
+    /// Returns a counter that rises when driftless creates tables or builds their keys. When it rises, writers look up
+    /// the tables again.
     pub fn generation(&self) -> u64 {
         // ORDERING: Acquire pairs with the Release below: a writer that sees the new number asks the server after the
         // change.

@@ -1,8 +1,8 @@
 //! Sends rows to statements: as array parameters, through a temporary table, or by COPY into the table itself.
 //!
-//! Arrays are the usual way, because they cost no extra round trip. Two kinds of rows go through a temporary table:
-//! those with a type that no array can hold (such as arrays), and those whose values the server would otherwise write
-//! into its log. Long runs of new rows go by COPY, which costs the server least.
+//! Arrays are the usual way, because they cost no extra round trip. Rows go through a temporary table in two cases: a
+//! column's type cannot be an array element, or the server would log the parameters. Long runs of new rows go by COPY,
+//! which costs the server least.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use futures_util::SinkExt;
 
 use super::arrays::{Array, BufferPool, Parameter, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value};
 use super::bindings::Bindings;
-use super::conflicts::Resolver;
 use super::pipeline::{Failure, Pipeline, Step};
 use super::session::{Session, start};
 use super::sort::Sorted;
@@ -21,6 +20,7 @@ use crate::backends::postgres::name::TableName;
 use crate::backends::postgres::rowcodec::Value;
 use crate::error::{Error, Result};
 use crate::model::Op;
+use crate::store::Store;
 
 /// LIMIT: bytes of rows in one statement's parameters. The server holds several copies of a parameter. With rows of 0.5
 /// KiB and two cores, arrays of 100 to 10 000 rows reached 140 000 to 190 000 upserts/s, and a temporary table 93 000.
@@ -33,14 +33,16 @@ const COPY_BYTES: usize = 128 << 10;
 pub struct Sender<'a> {
     /// The session that sends the rows.
     pub session: &'a mut Session,
-    /// The known tables, and whether new rows may be written by COPY.
+    /// The cached definitions of the destination's tables.
     pub bindings: &'a mut Bindings,
     /// The statements that are not answered yet.
     pub pipeline: Pipeline,
     /// Buffers for reuse.
     pub buffers: BufferPool,
-    /// Decides between conflicting rows for [`super::apply::Way::MakeRoom`].
-    pub resolver: Resolver,
+    /// The source's current rows, if driftless can read them. They show which of two conflicting rows is outdated.
+    pub source: Option<Arc<dyn Store>>,
+    /// Whether driftless also writes the source's later changes. Only then may it skip an outdated incoming row.
+    pub follows_changes: bool,
     /// Whether the server refused a COPY before it began. The driver can then no longer match answers to requests.
     pub out_of_sync: bool,
 }
@@ -54,9 +56,10 @@ pub trait Rows: Sync {
 }
 
 impl Sender<'_> {
-    /// Runs a statement over `rows`, in several chunks if they are large. `text` builds the statement; its input has
-    /// the columns `columns` of the source's table. The values of the first `keys` columns come from the rows' keys.
-    /// The last parameter of a patch is the number of rows.
+    /// Runs a statement over `rows`, in several chunks if they are large. `text` builds the statement's SQL.
+    ///
+    /// `columns` selects the columns to send, by index in the source's table. The first `keys` of these columns take
+    /// their values from the rows' keys. If `step` is `Patch`, the number of rows is added as the last parameter.
     pub async fn run(
         &mut self,
         binding: &Binding,
@@ -76,7 +79,7 @@ impl Sender<'_> {
         while next < rows.count() {
             let (count, feed, mut parameters) = self.array_feed(binding, columns, keys, rows, next, STATEMENT_BYTES)?;
             next += count;
-            parameters.extend(self.counted(step, count));
+            parameters.extend(self.row_count_parameter(step, count));
             self.execute(&text(&feed), parameters, step).await?;
         }
         Ok(())
@@ -99,7 +102,7 @@ impl Sender<'_> {
         while from + count < rows.count() && bytes < limit {
             bytes += rows.each(from + count, &mut |column, value| match arrays.get_mut(column) {
                 Some(array) => array.push(value),
-                None => Err(Error::corrupt("write a row: it has more columns than its table")),
+                None => Err(Error::corrupt("cannot write a row: it has more columns than its table")),
             })?;
             count += 1;
         }
@@ -119,8 +122,8 @@ impl Sender<'_> {
         for &index in &sorted.sequences {
             let row = sorted.changes.row(index as usize);
             let name = std::str::from_utf8(row.key).ok().and_then(|name| name.parse::<TableName>().ok());
-            // An earlier release wrote names without quotes. Such a name is left out; the next reading of the sequences
-            // brings it again.
+            // An earlier release wrote names without quotes. Skip a name that cannot be parsed. The source sends the
+            // sequence again when it next reads all sequences.
             if let (Op::Put, Some(name)) = (row.op, name) {
                 schemas.push(Value::Text(name.schema.as_bytes()))?;
                 names.push(Value::Text(name.name.as_bytes()))?;
@@ -131,8 +134,8 @@ impl Sender<'_> {
         self.execute(sql::SEQUENCES, parameters.into(), Step::Data).await
     }
 
-    /// Returns the last parameter of a patch, the number of its rows. Other statements have none.
-    fn counted(&self, step: Step, count: usize) -> Option<Parameter> {
+    /// Returns the number of rows as the last parameter of a patch statement; `None` for other statements.
+    fn row_count_parameter(&self, step: Step, count: usize) -> Option<Parameter> {
         (step == Step::Patch).then(|| Parameter::raw(&(count as i64).to_be_bytes(), &self.buffers))
     }
 
@@ -178,7 +181,7 @@ impl Sender<'_> {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         self.copy(&sql::copy(&table, &names, Form::Binary), Form::Binary, rows, &forms).await?;
         let feed = Feed { columns, temporary: Some(&table), constants: &binding.backfills };
-        let parameters = self.counted(step, rows.count()).into_iter().collect();
+        let parameters = self.row_count_parameter(step, rows.count()).into_iter().collect();
         self.execute(&text(&feed), parameters, step).await
     }
 

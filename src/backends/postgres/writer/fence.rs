@@ -1,31 +1,31 @@
 //! Fences a lane's previous owner: terminates its sessions, and registers the new session.
 //!
-//! A session that writes for a lane holds the lane's advisory lock until it ends. Invariant: a session does nothing for
-//! a lane before it has that lock, and takes it only after every other holder is gone. Otherwise a suspended process
-//! would keep its row locks until its connection times out, hours later. The lock is shared, so no session waits for
-//! it; `pg_locks` shows its holders to every role. A process ID is not enough: after a restart, the server reuses it
-//! for other sessions.
+//! A session that writes for a lane holds the lane's advisory lock until it ends. Invariant: a session writes nothing
+//! for a lane before it has that lock. It takes the lock only after all other holders are gone. Otherwise a suspended
+//! process would keep its row locks until its connection times out, hours later. The lock is shared, so no session
+//! waits for it; `pg_locks` shows its holders to every role. A process ID is not enough: after a restart, the server
+//! reuses it for other sessions.
 //!
-//! If the role may not end another role's session, the new session works beside it. That costs time, never data: each
-//! commit first locks the lane's row under its own epoch. So the new session waits for the commit that the older
-//! session has in progress, and the older session's later commits fail.
+//! If driftless' role may not terminate the old session, both sessions stay open. This can delay commits, but loses no
+//! data: each commit first locks the lane's row under its own epoch. So the new session waits for the commit that the
+//! older session has in progress, and the older session's later commits fail.
 
 use std::time::Duration;
 
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Client;
 
-use super::session::get;
+use super::session::{get, unsigned};
 use crate::backends::postgres::conn::translate;
 use crate::error::{Error, Fault, Result};
 
-/// LIMIT: how long to wait for the end of a terminated session. It ends at its next wait, within milliseconds, unless
-/// its server process hangs in the kernel.
+/// LIMIT: how long to wait for the end of a terminated session. A session normally ends within milliseconds, unless its
+/// server process hangs in the kernel.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: pause between two checks whether the session is gone.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Ends the sessions that hold the lane's lock. Also ends the recorded session, because earlier releases take no lock.
-/// Skips sessions that this role may not end. Ends none if a lane's epoch is above `$3`.
+/// Ends the sessions that hold the lane's lock. Also ends the session that the lane's row names, because earlier
+/// releases take no lock. Skips sessions that this role may not end. Ends no session if the lane's epoch is above `$3`.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \
@@ -57,8 +57,8 @@ const RECORD: &str = "\
 /// Transient if a session does not end in time.
 pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)>) -> Result<()> {
     let (lane, epoch) = lane.unzip();
-    let attempt = || format!("end the previous owner's session of stream {stream}");
-    let broken = |error| translate(&error, attempt());
+    let attempt = format!("end the session that previously wrote stream {stream}");
+    let broken = |error| translate(&error, &attempt);
     let end = async {
         loop {
             // Within a transaction, the server would return the same list of sessions each time.
@@ -70,14 +70,12 @@ pub async fn end_sessions(client: &Client, stream: &str, lane: Option<(i32, i64)
             tokio::time::sleep(PAUSE).await;
         }
     };
-    match tokio::time::timeout(TIMEOUT, end).await {
-        Ok(ended) => ended,
-        Err(_) => Err(Error::transient(format!("{}: it is still open", attempt()))),
-    }
+    let ended = tokio::time::timeout(TIMEOUT, end).await;
+    ended.unwrap_or_else(|_| Err(Error::transient(format!("cannot {attempt}: the session is still open"))))
 }
 
-/// Replaces the lane's earlier session by this one, under the same epoch. Returns the lane's commit number. `landed` is
-/// the number of the last commit that was answered.
+/// After a reconnect, ends the lane's earlier session and registers the session `client`, under the same epoch. Returns
+/// the lane's commit number. `landed` is the number of the last commit that was answered.
 ///
 /// # Errors
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
@@ -86,7 +84,7 @@ pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed
     end_sessions(client, stream, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of stream {stream}"));
     let row = client.query_opt(&format!("{RECORD}, {HOLD}"), &[&stream, &lane, &epoch]).await.map_err(broken)?;
-    let number = row.as_ref().map(number).transpose()?;
+    let number = row.map(|row| unsigned(get(&row, 0)?)).transpose()?;
     let is_behind = match number {
         Some(number) => number < landed,
         None => {
@@ -95,28 +93,16 @@ pub async fn rejoin(client: &Client, stream: &str, lane: i32, epoch: i64, landed
         }
     };
     if is_behind {
-        return Err(Error::new(
-            Fault::StageLost,
-            format!(
-                "write to the destination: it has lost commits of lane {lane} of stream {stream}, as after a failover \
-                 to a replica that lagged"
-            ),
-        ));
+        let what = format!(
+            "cannot write to the destination: it has lost commits of lane {lane} of stream {stream}, as after a \
+             failover to a replica that lagged"
+        );
+        return Err(Error::new(Fault::StageLost, what));
     }
     number.ok_or_else(|| fenced(stream, lane))
 }
 
-/// Reads a commit number from a row of driftless' records.
-///
-/// # Errors
-/// Corrupt for a negative number.
-pub fn number(row: &Row) -> Result<u64> {
-    let number: i64 = get(row, 0)?;
-    u64::try_from(number)
-        .map_err(|_| Error::corrupt(format!("read a lane's record: its commit number is negative: {number}")))
-}
-
 /// Returns the error for a lane that another process has claimed.
 pub fn fenced(stream: &str, lane: i32) -> Error {
-    Error::fenced(format!("write to lane {lane} of stream {stream}: another process has claimed the lane"))
+    Error::fenced(format!("cannot write to lane {lane} of stream {stream}: another process has claimed the lane"))
 }

@@ -1,10 +1,10 @@
 //! Keeps several commits of a lane in flight on one session.
 //!
-//! The server processes them in order. A commit lands only if the commit before it did, because it compares the lane's
-//! record with its own number. So the next commit can be sent before the last one is answered, which hides the round
-//! trip. Invariant: answers are given in the order of commits. After a failure, no answer to a later commit counts. If
-//! the server refused a commit, that commit and all later ones are tried again one by one. If the session is lost, all
-//! of them report an error, and the caller sends them again.
+//! The server processes them in order. A commit lands only if the previous commit has landed, because each commit
+//! checks the commit number in the lane's record. So the next commit can be sent before the last one is answered, which
+//! hides the round trip. Invariant: answers are given in the order of commits. After a failure, no answer to a later
+//! commit counts. If the server refused a commit, that commit and all later ones are tried again one by one. If the
+//! session is lost, all of them report an error, and the caller sends them again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::error::Error;
 use crate::model::Commit;
 use crate::source::Fut;
 
-/// LIMIT: commits in flight. The second commit travels while the server makes the first one durable. A third would only
-/// wait behind it.
+/// LIMIT: commits in flight. The second commit is sent while the server makes the first one durable. A third commit
+/// would only wait.
 pub const IN_FLIGHT: usize = 2;
 
 /// A commit that was sent, or that waits for earlier ones.
@@ -27,31 +27,31 @@ struct Flight {
     commit: Arc<Commit>,
     done: Done,
     /// The server's answer, when it comes; `None` if the commit was not sent.
-    answer: Option<Fut<'static, End>>,
-    /// Whether all statements were sent. If so, the transaction ends, whether it succeeds or fails, and another commit
-    /// may follow.
+    answer: Option<Fut<'static, Outcome>>,
+    /// Whether all statements of the commit were sent. Then its transaction is sure to end, with success or failure, so
+    /// the lane may already send the next commit.
     whole: bool,
     out_of_sync: bool,
 }
 
 /// The result of a commit that was sent.
-enum End {
+enum Outcome {
     Landed,
-    /// The commit did not land. A retry with no other commit in flight shows the reason, and can try another way to
-    /// write the rows.
+    /// The commit did not land. The lane retries it with no other commit in flight, to learn the reason and perhaps
+    /// write the rows in another way.
     Refused,
     /// The session is gone, and the result is unknown.
     Lost(Error),
 }
 
-/// Does the jobs of a lane until the channel is closed.
+/// Runs the jobs of a lane until the channel is closed.
 pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>) {
     let mut flights = VecDeque::new();
     loop {
         let job = tokio::select! {
             biased;
-            end = oldest(&mut flights) => {
-                settle(&mut lane, &mut flights, end).await;
+            end = oldest_answer(&mut flights) => {
+                handle_answer(&mut lane, &mut flights, end).await;
                 continue;
             }
             job = jobs.recv(), if flights.len() < IN_FLIGHT => job,
@@ -72,8 +72,8 @@ pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>)
             }
             Some(Job::Stage(changes, done)) => {
                 while !flights.is_empty() {
-                    let end = oldest(&mut flights).await;
-                    settle(&mut lane, &mut flights, end).await;
+                    let end = oldest_answer(&mut flights).await;
+                    handle_answer(&mut lane, &mut flights, end).await;
                 }
                 drop(done.send(Box::pin(lane.stage(&changes)).await));
             }
@@ -84,17 +84,17 @@ pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>)
 /// Sends a commit. `before` is the number of earlier commits in flight; if it is `None`, only queues the commit.
 async fn send(lane: &mut Lane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
     let sent = match before {
-        Some(before) => Box::pin(lane.send_behind(&commit, before)).await,
+        Some(before) => Box::pin(lane.send_pipelined(&commit, before)).await,
         None => Ok(None),
     };
-    // A commit that cannot be sent is tried again in its turn, and reports its error then.
+    // If the commit cannot be sent now, it is retried after the earlier commits, and reports its error then.
     let Ok(Some(sent)) = sent else { return Flight { commit, done, answer: None, whole: false, out_of_sync: false } };
     let (whole, out_of_sync) = (sent.applied.is_ok(), sent.out_of_sync);
-    let answer: Fut<'static, End> = Box::pin(async move {
+    let answer: Fut<'static, Outcome> = Box::pin(async move {
         Ok(match sent.answer().await {
-            Ok(()) => End::Landed,
-            Err(Failure::Lost(error)) if !out_of_sync => End::Lost(error),
-            Err(_) => End::Refused,
+            Ok(()) => Outcome::Landed,
+            Err(Failure::Lost(error)) if !out_of_sync => Outcome::Lost(error),
+            Err(_) => Outcome::Refused,
         })
     });
     Flight { commit, done, answer: Some(answer), whole, out_of_sync }
@@ -102,17 +102,17 @@ async fn send(lane: &mut Lane, commit: Arc<Commit>, done: Done, before: Option<u
 
 /// Waits for the answer to the oldest commit. Returns at once if that commit was not sent; waits forever if there is no
 /// commit. Cancel-safe.
-async fn oldest(flights: &mut VecDeque<Flight>) -> End {
+async fn oldest_answer(flights: &mut VecDeque<Flight>) -> Outcome {
     match flights.front_mut() {
         None => std::future::pending().await,
-        Some(Flight { answer: Some(answer), .. }) => answer.await.unwrap_or_else(End::Lost),
-        Some(Flight { answer: None, .. }) => End::Refused,
+        Some(Flight { answer: Some(answer), .. }) => answer.await.unwrap_or_else(Outcome::Lost),
+        Some(Flight { answer: None, .. }) => Outcome::Refused,
     }
 }
 
 /// Handles the answer to the oldest commit. After a refusal, that commit and all later ones are tried again one by one.
-async fn settle(lane: &mut Lane, flights: &mut VecDeque<Flight>, end: End) {
-    if matches!(end, End::Landed) {
+async fn handle_answer(lane: &mut Lane, flights: &mut VecDeque<Flight>, end: Outcome) {
+    if matches!(end, Outcome::Landed) {
         let Some(flight) = flights.pop_front() else { return };
         lane.landed(&flight.commit);
         drop(flight.done.send(Ok(())));
@@ -127,16 +127,16 @@ async fn settle(lane: &mut Lane, flights: &mut VecDeque<Flight>, end: End) {
         }
     }
     if sent {
-        lane.clean_up(out_of_sync || matches!(end, End::Lost(_))).await;
+        lane.clean_up(out_of_sync || matches!(end, Outcome::Lost(_))).await;
     }
-    let mut failed = if let End::Lost(error) = end { Some(error) } else { None };
+    let mut failed = if let Outcome::Lost(error) = end { Some(error) } else { None };
     for flight in flights.drain(..) {
         let result = match failed.take() {
             None => Box::pin(lane.commit(&flight.commit)).await,
             Some(error) => Err(error),
         };
         if result.is_err() {
-            failed = Some(Error::transient("write to the destination: the previous commit failed"));
+            failed = Some(Error::transient("cannot write to the destination: the previous commit failed"));
         }
         drop(flight.done.send(result));
     }

@@ -9,13 +9,12 @@ use std::sync::Arc;
 use super::apply::Way;
 use super::arrays::{BufferPool, Parameter};
 use super::bindings::Bindings;
-use super::conflicts::Resolver;
 use super::destination::Destination;
 use super::feed::Sender;
 use super::fence;
-use super::locks::Tries;
+use super::locks::LockWait;
 use super::pipeline::{Failure, Pipeline, Sent, Step};
-use super::session::Session;
+use super::session::{Session, unsigned};
 use super::sort::Sorted;
 use super::target::refuse_unlogged;
 use super::{sql, types};
@@ -24,7 +23,7 @@ use crate::error::{Error, Fault, Result};
 use crate::ledger::CommitState;
 use crate::model::{Changes, Claim, Commit, LaneRecord, Layout, PartitionId, StreamMark, WalkId};
 
-/// Whether a partition of a checkpoint is the mark that records a consistent copy.
+/// Whether an entry of a checkpoint is the mark which says that the copy has become consistent.
 const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(StreamMark::of(p), Some(StreamMark::Settled(_)));
 /// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
 const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
@@ -53,8 +52,8 @@ pub struct Lane {
     generation: u64,
     buffers: BufferPool,
     number: u64,
-    /// The highest commit number that this lane was given.
-    given: u64,
+    /// The highest commit number that the engine has passed to this lane.
+    highest: u64,
     /// Whether the copy has become consistent since the last pin. Until then, an existing row that conflicts with an
     /// incoming row may be outdated, and the writer may remove it.
     settled: bool,
@@ -83,7 +82,7 @@ impl Lane {
             generation: destination.generation(),
             buffers: BufferPool::default(),
             number: record.number,
-            given: record.number,
+            highest: record.number,
             settled: record.checkpoint.iter().any(|(partition, _)| IS_SETTLED(partition)),
             cloned: record.checkpoint.iter().any(|(partition, _)| IS_CLONE(partition)),
             staged: Staged::Nothing,
@@ -94,7 +93,8 @@ impl Lane {
     pub async fn commit(&mut self, commit: &Commit) -> Result<()> {
         self.record_commit(commit);
         self.ready().await?;
-        // Compare the numbers first: lost staged changes matter only to a commit that has not landed.
+        // Compare the commit numbers first. If the commit has already landed, it does not matter that the staged
+        // changes are lost.
         match self.commit_state(commit.number) {
             Ok(CommitState::Landed) => {
                 self.staged = Staged::Nothing;
@@ -109,9 +109,9 @@ impl Lane {
         }
     }
 
-    /// Updates `given`, `settled` and `cloned` from a commit that the lane is about to write.
+    /// Updates `highest`, `settled` and `cloned` from a commit that the lane is about to write.
     fn record_commit(&mut self, commit: &Commit) {
-        self.given = self.given.max(commit.number);
+        self.highest = self.highest.max(commit.number);
         // `upto` sets marks, and `forget` removes them. After a new pin, the copy does not count as consistent until a
         // commit marks it again.
         let marked = |was: bool, is: fn(&PartitionId) -> bool| {
@@ -122,8 +122,8 @@ impl Lane {
     }
 
     fn commit_state(&self, number: u64) -> Result<CommitState> {
-        let state = CommitState::of(self.number, number, self.given);
-        let attempt = || format!("commit {number} on lane {} of stream {}", self.lane, self.stream);
+        let state = CommitState::of(self.number, number, self.highest);
+        let attempt = || format!("apply commit {number} on lane {} of stream {}", self.lane, self.stream);
         state.map_err(|error| error.during(attempt()))
     }
 
@@ -166,13 +166,8 @@ impl Lane {
 
     fn stage_lost(&mut self) -> Error {
         self.staged = Staged::Nothing;
-        Error::new(
-            Fault::StageLost,
-            format!(
-                "write to lane {} of stream {}: the open transaction was lost with its connection",
-                self.lane, self.stream
-            ),
-        )
+        let attempt = format!("write to lane {} of stream {}", self.lane, self.stream);
+        Error::new(Fault::StageLost, "the open transaction was lost with its connection").during(attempt)
     }
 
     async fn commit_whole(&mut self, commit: &Commit) -> Result<()> {
@@ -192,7 +187,7 @@ impl Lane {
             }
             match next {
                 Ok(next) => way = next,
-                Err(Failure::Stale) => return self.explain(commit.number).await,
+                Err(Failure::Stale) => return self.check_refused_commit(commit.number).await,
                 Err(failure) => return Err(failure.into_error()),
             }
             self.ready().await?;
@@ -220,13 +215,13 @@ impl Lane {
 
     /// Applies changes in the open transaction.
     async fn apply_staged(&mut self, changes: &Changes) -> Result<()> {
-        let (mut way, mut tries) = (Way::Direct, Tries::begin());
+        let (mut way, mut wait) = (Way::Direct, LockWait::begin());
         loop {
             let next = match self.attempt(changes, None, way).await {
                 Ok(()) => return Ok(()),
                 // Retry: an error would lose the staged changes, and the source would have to send them all again.
                 Err(Failure::Locked(error, _)) => {
-                    tries.pause(&error).await;
+                    wait.pause(&error).await;
                     Ok(way)
                 }
                 Err(failure) => self.another_way(changes, way, failure).await,
@@ -273,13 +268,13 @@ impl Lane {
             Err(Failure::Stale) => {
                 self.staged = Staged::Nothing;
                 self.command("rollback").await?;
-                self.explain(commit.number).await
+                self.check_refused_commit(commit.number).await
             }
             Err(failure) => {
                 // Whether the commit landed is unknown until the record is read back.
                 self.session = None;
                 self.staged = Staged::Lost;
-                self.ready().await.map_err(|error| error.during(failure.into_error()))?;
+                self.ready().await.map_err(|error| error.about(failure.into_error()))?;
                 match self.commit_state(commit.number)? {
                     CommitState::Landed => {
                         self.staged = Staged::Nothing;
@@ -320,7 +315,8 @@ impl Lane {
         if whole.is_some() {
             sender.control("begin").await;
         } else if sender.bindings.widened != widened {
-            // If these rows are rolled back and written in another way, the column that was added for them must stay.
+            // A column was just added. Move the savepoint, so that the column stays if these rows are rolled back and
+            // retried.
             sender.control("release driftless; savepoint driftless").await;
         }
         let mut applied = match advance {
@@ -337,32 +333,33 @@ impl Lane {
         Ok(Sent { pipeline, applied, out_of_sync })
     }
 
-    /// Sends a commit while `before` earlier ones are unanswered. Returns `None` if it must wait for their answers. If
-    /// an earlier commit does not land, this one changes nothing: its number does not follow the record's.
+    /// Sends a commit without waiting for the answers to earlier commits; `before` is how many are unanswered. Returns
+    /// `None` if the commit cannot be sent until they are answered. If an earlier commit does not land, this commit
+    /// changes nothing, because the lane's record then expects a lower number.
     ///
     /// # Errors
     /// As [`Lane::commit`]. The transaction that was begun may still be open.
-    pub async fn send_behind(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
+    pub async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
         if before == 0 {
             self.ready().await?;
         }
         let follows = commit.number.checked_sub(self.number) == Some(before as u64 + 1);
         let usable = self.session.as_ref().is_some_and(|session| !session.client.is_closed());
-        let known = self.generation == self.destination.generation();
-        if !(follows && usable && known && self.staged == Staged::Nothing) {
+        let is_current = self.generation == self.destination.generation();
+        if !(follows && usable && is_current && self.staged == Staged::Nothing) {
             return Ok(None);
         }
         self.record_commit(commit);
         self.send(&commit.changes, Some(commit), Way::Direct).await.map(Some)
     }
 
-    /// Records that `commit`, which [`Lane::send_behind`] has sent, has landed.
+    /// Records that `commit`, which [`Lane::send_pipelined`] has sent, has landed.
     pub fn landed(&mut self, commit: &Commit) {
         self.number = commit.number;
     }
 
-    /// Cleans up if a commit that [`Lane::send_behind`] has sent did not land. All later commits have failed too, and
-    /// all are answered. Afterwards the session has no open transaction, or is gone.
+    /// Rolls back after a commit from [`Lane::send_pipelined`] has failed. At this point, all later commits have failed
+    /// too, and their answers were read. Afterwards the session has no open transaction, or is closed.
     pub async fn clean_up(&mut self, out_of_sync: bool) {
         if out_of_sync {
             self.session = None;
@@ -378,22 +375,23 @@ impl Lane {
     /// `failure`, if no other way is left.
     async fn another_way(&mut self, changes: &Changes, way: Way, failure: Failure) -> Result<Way, Failure> {
         match failure {
-            Failure::Conflict(_) => self.next(way).ok_or(failure),
-            Failure::InvalidValue(_) if types::renew(&self.destination, changes).await.map_err(Failure::Other)? => {
-                Ok(way)
+            Failure::Conflict(_) => self.way_after_conflict(way).ok_or(failure),
+            Failure::InvalidValue(_) => {
+                let added = types::add_missing(&self.destination, changes).await.map_err(Failure::Other)?;
+                if added { Ok(way) } else { Err(failure) }
             }
             failure => Err(failure),
         }
     }
 
     /// Returns the way to try after `way` met a conflict with a unique constraint; `None` if no way is left.
-    fn next(&mut self, way: Way) -> Option<Way> {
-        let copied = self.bindings.collided();
+    fn way_after_conflict(&mut self, way: Way) -> Option<Way> {
+        let copied = self.bindings.record_collision();
         match way {
             Way::Direct if copied => Some(Way::Upsert),
             Way::Direct | Way::Upsert => Some(Way::Replace),
-            // driftless may remove an existing row only if it wrote all rows itself, and only until the copy is
-            // consistent. After that, such a conflict means that the source has dropped the constraint.
+            // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
+            // is consistent. After that, such a conflict means that the source has dropped the constraint.
             Way::Replace if !self.foreign && !self.settled && self.destination.layout == Layout::Raw => {
                 Some(Way::MakeRoom)
             }
@@ -402,15 +400,16 @@ impl Lane {
     }
 
     fn sender(&mut self) -> Result<Sender<'_>> {
-        let session =
-            self.session.as_mut().ok_or_else(|| Error::transient("write to the destination: no session is open"))?;
-        self.bindings.tried.clear();
+        let closed = || Error::transient("cannot write to the destination: no session is open");
+        let session = self.session.as_mut().ok_or_else(closed)?;
+        self.bindings.copied_into.clear();
         Ok(Sender {
             session,
             bindings: &mut self.bindings,
             pipeline: Pipeline::default(),
             buffers: self.buffers.clone(),
-            resolver: Resolver { source: self.destination.source(), followed: !self.cloned },
+            source: self.destination.source(),
+            follows_changes: !self.cloned,
             out_of_sync: false,
         })
     }
@@ -445,18 +444,18 @@ impl Lane {
     }
 
     /// Finds out why the lane's record refused commit `number`. Returns no error if the commit has already landed.
-    async fn explain(&mut self, number: u64) -> Result<()> {
+    async fn check_refused_commit(&mut self, number: u64) -> Result<()> {
         self.ready().await?;
         let Some(session) = &self.session else { return Err(fence::fenced(&self.stream, self.lane)) };
         let text = "select number from driftless.lane where stream = $1 and lane = $2 and epoch = $3 and open";
-        let found = session.client.query_opt(text, &[&self.stream, &self.lane, &self.epoch]).await;
-        let row = found.map_err(|error| translate(&error, "read the lane's record"))?;
-        self.number = fence::number(&row.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;
+        let found = session.client.query_opt_scalar(text, &[&self.stream, &self.lane, &self.epoch]).await;
+        let found = found.map_err(|error| translate(&error, "read the lane's record"))?;
+        self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;
         match self.commit_state(number)? {
             CommitState::Landed => Ok(()),
             CommitState::Next => Err(Error::bug(format!(
-                "commit {number} of lane {} of stream {}: the destination refused the number, although the lane's \
-                 record expects it",
+                "cannot apply commit {number} on lane {} of stream {}: the destination refused the number, although \
+                 the lane's record expects it",
                 self.lane, self.stream
             ))),
         }

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use super::destination::Destination;
-use super::session::{Session, get};
+use super::session::Session;
 use crate::backends::postgres::conn::errors::LOCKED;
 use crate::backends::postgres::conn::{self, translate};
 use crate::error::{Error, Result};
@@ -23,8 +23,8 @@ pub const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
 /// LIMIT: pause between two tries to lock a table. Meanwhile, other sessions can read the table.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// LIMIT: how long a statement runs before driftless asks what blocks it. The answer may take [`CHECK_TIMEOUT`], and
-/// must arrive before the log reports the wait, after ten seconds.
+/// LIMIT: how long a statement runs before driftless asks what blocks it. The log reports a wait after ten seconds. So
+/// this delay plus [`CHECK_TIMEOUT`] must be less than that.
 const FIRST_CHECK: Duration = Duration::from_secs(3);
 /// LIMIT: pause before driftless asks again what blocks a statement. Each check opens a connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const BLOCKING: &str = "\
         and w.application_name = current_setting('application_name') \
         and w.usename = current_user and w.datname = current_database())";
 /// Finds the other sessions that have a lock on a table or on one of its partitions. Parameter: the table as SQL.
-const USING: &str = "\
+const TABLE_USERS: &str = "\
     with holders as (select distinct coalesce(l.pid, 0) as pid from pg_locks l \
         where l.locktype = 'relation' and l.granted and l.pid is distinct from pg_backend_pid() \
         and l.database = (select oid from pg_database where datname = current_database()) \
@@ -55,7 +55,7 @@ const NAMES: &str = "\
 
 /// Describes the longest-running statement of driftless' own sessions. If no lock blocks it, it may be waiting for a
 /// disk or for a synchronous standby.
-const AT_WORK: &str = "\
+const LONGEST_RUNNING: &str = "\
     select 'process ' || pid || ' of its server has been at work for ' || extract(epoch from clock_timestamp() - query_start)::int8 \
         || ' s' || coalesce(', and waits for ' || wait_event_type || ' ' || wait_event, '') \
     from pg_stat_activity where application_name = current_setting('application_name') and usename = current_user \
@@ -73,9 +73,9 @@ pub fn is_locked(error: &Error) -> bool {
     error.code() == Some(LOCKED)
 }
 
-/// Extends the lock timeout `error` with the sessions that hold a lock on `table`.
+/// Adds to `error`, a lock timeout, which sessions hold a lock on `table`.
 pub async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
-    match tokio::time::timeout(CHECK_TIMEOUT, users(destination, table)).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, lock_holders(destination, table)).await {
         Ok(Ok(Some(who))) => {
             error.with(format!("the table is in use by {who}; driftless tries again until it is free"))
         }
@@ -83,33 +83,32 @@ pub async fn with_lock_holder(destination: &Destination, error: Error, table: &s
     }
 }
 
-const ASK: &str = "ask the destination which session holds a lock";
+const ATTEMPT: &str = "ask the destination which session holds a lock";
 
-async fn users(destination: &Destination, table: &str) -> Result<Option<String>> {
+async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
-    let row = client.query_one(&format!("{USING} {NAMES}"), &[&table]).await;
-    get(&row.map_err(|error| translate(&error, ASK))?, 0)
+    let holders = client.query_one_scalar(&format!("{TABLE_USERS} {NAMES}"), &[&table]).await;
+    holders.map_err(|error| translate(&error, ATTEMPT))
 }
 
-/// Describes what keeps driftless' sessions at the destination waiting: a lock, or the server's own work.
-async fn obstacle(destination: &Destination) -> Result<Option<String>> {
+/// Describes why driftless' sessions at the destination are waiting: for a lock, or for a slow statement.
+async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
-    let row = client.query_one(&format!("{BLOCKING} {NAMES}"), &[]).await;
-    let holder: Option<String> = get(&row.map_err(|error| translate(&error, ASK))?, 0)?;
-    if let Some(holder) = holder {
-        return Ok(Some(format!("{holder} holds a lock that driftless needs")));
+    let broken = |error| translate(&error, ATTEMPT);
+    let holder: Option<String> = client.query_one_scalar(&format!("{BLOCKING} {NAMES}"), &[]).await.map_err(broken)?;
+    match holder {
+        Some(holder) => Ok(Some(format!("{holder} holds a lock that driftless needs"))),
+        None => client.query_opt_scalar(LONGEST_RUNNING, &[]).await.map_err(broken),
     }
-    let row = client.query_opt(AT_WORK, &[]).await.map_err(|error| translate(&error, ASK))?;
-    row.map(|row| get(&row, 0)).transpose()
 }
 
 /// Measures the time that one statement waits for its exclusive lock, over all its tries.
-pub struct Tries {
+pub struct LockWait {
     begun: Instant,
     waits: Option<Waiting>,
 }
 
-impl Tries {
+impl LockWait {
     /// Starts the clock, before the first try.
     pub fn begin() -> Self {
         Self { begun: Instant::now(), waits: None }
@@ -119,7 +118,7 @@ impl Tries {
     pub async fn pause(&mut self, error: &Error) {
         let waits =
             self.waits.get_or_insert_with(|| Waiting::since(self.begun, "a lock on a table of the destination"));
-        waits.names(format!("a lock on a table of the destination: {error}"));
+        waits.describe(format!("a lock on a table of the destination: {error}"));
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -134,12 +133,12 @@ pub async fn run_exclusive(
     table: &str,
     sql: &str,
 ) -> Result<(), tokio_postgres::Error> {
-    let mut tries = Tries::begin();
+    let mut wait = LockWait::begin();
     loop {
         match session.client.batch_execute(&with_short_timeout(sql)).await {
             Err(error) if error.code().is_some_and(|code| code.code() == LOCKED) => {
                 let error = translate(&error, format!("build keys and indexes of table {table}"));
-                tries.pause(&with_lock_holder(destination, error, table).await).await;
+                wait.pause(&with_lock_holder(destination, error, table).await).await;
             }
             done => return done,
         }
@@ -172,7 +171,7 @@ async fn poll_blockers(destination: &Destination, what: &'static str, holder: &m
     let (begun, mut waits) = (Instant::now(), None);
     tokio::time::sleep(FIRST_CHECK).await;
     loop {
-        let why = match tokio::time::timeout(CHECK_TIMEOUT, obstacle(destination)).await {
+        let why = match tokio::time::timeout(CHECK_TIMEOUT, describe_blocker(destination)).await {
             Ok(Ok(why)) => why,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some("its server does not answer".to_owned()),
@@ -180,7 +179,7 @@ async fn poll_blockers(destination: &Destination, what: &'static str, holder: &m
         match &why {
             None => waits = None,
             Some(why) => {
-                waits.get_or_insert_with(|| Waiting::since(begun, what)).names(format!("{what}: {why}"));
+                waits.get_or_insert_with(|| Waiting::since(begun, what)).describe(format!("{what}: {why}"));
             }
         }
         *holder = why;

@@ -1,26 +1,26 @@
-//! The writer of one lane: everything between a commit and the destination's answer.
+//! The writer of one lane: sends commits to the destination, and reports their results.
 //!
 //! A task owns the lane. So a commit continues even if its caller drops the future, and commits run in the order of the
 //! calls.
 //!
-//! - [`lane`] is the commit protocol. [`flights`] keeps several commits in flight, and [`fence`] keeps previous owners
-//!   out.
+//! - [`lane`] is the commit protocol. [`flights`] keeps several commits in flight, and [`fence`] ends the sessions of a
+//!   lane's previous owner.
 //! - [`apply`] turns changes into statements, and [`feed`] sends their rows. [`sql`] builds the statements' text, and
 //!   [`arrays`] their parameters.
 //! - [`session`] connects to the server, and [`target`] and [`bindings`] describe its tables. [`locks`] waits for
 //!   tables that other sessions use.
 //! - [`conflicts`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`]
-//!   new parts of its types.
+//!   adds new enum labels and attributes of composite types.
 
 pub mod apply;
 pub mod arrays;
 pub mod bindings;
-mod blame;
 pub mod conflicts;
 pub mod destination;
 pub mod feed;
 pub mod fence;
 pub mod flights;
+mod invalid_text;
 pub mod lane;
 pub mod locks;
 pub mod pipeline;
@@ -70,7 +70,7 @@ impl PgWriter {
     fn hand_over(&self, job: impl FnOnce(Done) -> Job, what: &'static str) -> Fut<'static, ()> {
         let (done, answer) = oneshot::channel();
         let destination = Arc::clone(&self.destination);
-        let stopped = || Error::transient("write to the destination: the writer's task has ended");
+        let stopped = || Error::transient("cannot write to the destination: the writer's task has ended");
         let sent = self.jobs.send(job(done)).map_err(|_| stopped());
         Box::pin(async move {
             sent?;

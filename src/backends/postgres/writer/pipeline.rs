@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio_postgres::error::{Severity, SqlState};
 
-use super::blame::blame;
 use super::destination::Destination;
+use super::invalid_text::describe_invalid_text;
 use super::locks;
 use super::session::{Pending, answer};
 use super::target::Target;
@@ -24,7 +24,7 @@ pub enum Step {
     Clear,
     /// Updating some columns of rows that must exist.
     Patch,
-    /// Everything else that writes rows.
+    /// Writing rows, except by `Clear` or `Patch`.
     Data,
 }
 
@@ -42,11 +42,11 @@ pub enum Failure {
     Locked(Error, Option<Arc<Target>>),
     /// A value does not fit its type, perhaps because an enum has a new label at the source.
     InvalidValue(Error),
-    /// The destination's encoding cannot represent a text.
+    /// A text value cannot be stored in the destination's character encoding.
     Encoding(Error),
     /// The session is unusable.
     Lost(Error),
-    /// Anything else.
+    /// Any other error.
     Other(Error),
 }
 
@@ -60,7 +60,7 @@ impl Failure {
         let Some(db) = error.as_db_error() else { return Self::Lost(translate(error, attempt)) };
         let translated = || translate_of_rows(error, attempt);
         if matches!(db.parsed_severity(), Some(Severity::Fatal | Severity::Panic)) {
-            return Self::Lost(Error::transient("write to the destination: the server ended the session"));
+            return Self::Lost(Error::transient("cannot write to the destination: the server ended the session"));
         }
         match (db.code(), step) {
             (&SqlState::DIVISION_BY_ZERO, Step::Advance) => Self::Stale,
@@ -75,13 +75,13 @@ impl Failure {
         }
     }
 
-    /// Adds what the server's error does not say: where the refused text is, or which session uses the table.
+    /// Adds details to the server's error: which row holds the invalid text, or which session locks the table.
     pub async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
         match self {
             Self::Locked(error, Some(target)) => {
                 Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
             }
-            Self::Encoding(error) => Self::Encoding(match blame(changes) {
+            Self::Encoding(error) => Self::Encoding(match describe_invalid_text(changes) {
                 Some(details) => Error::new(error.fault(), format!("{error}: {details}")),
                 None => error,
             }),
@@ -93,16 +93,16 @@ impl Failure {
     pub fn into_error(self) -> Error {
         match self {
             Self::Stale => {
-                Error::bug("write to the destination: the lane's record has an unexpected epoch or commit number")
+                Error::bug("cannot write to the destination: the lane's record has another epoch or commit number")
             }
             Self::MissingRow => Error::corrupt(
-                "write to the destination: a row that the source updated is missing, because another program has \
-                 written to the destination: run `driftless verify --repair`",
+                "cannot write to the destination: a row that the source updated is missing, because another program \
+                 has written to the destination; run `driftless verify --repair`",
             ),
             Self::Conflict(error) => Error::new(
                 error.fault(),
                 format!(
-                    "{error}: another row of the destination has the same value: if the source does not have this \
+                    "{error}: another row of the destination has the same value; if the source does not have this \
                      constraint, drop the constraint at the destination; otherwise stop `run`, and remove the row with \
                      `driftless verify --repair`"
                 ),
@@ -161,10 +161,11 @@ impl Pipeline {
         first
     }
 
-    /// Returns the value of a statement that was already answered.
+    /// Returns the value in `answer`, the result of a statement that the caller has awaited itself.
     ///
     /// # Errors
-    /// The failure of an earlier, unanswered statement, because that is the cause; otherwise the statement's own.
+    /// If `answer` is an error and an earlier statement has failed too, the earlier failure, because it is the cause.
+    /// Otherwise the error in `answer`.
     pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Failure> {
         match answer {
             Ok(value) => Ok(value),

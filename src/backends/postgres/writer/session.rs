@@ -25,8 +25,8 @@ use crate::error::{Error, Result};
 /// Settings that every role may change.
 ///
 /// Row lookups must use the key's index, even in a table that was just filled and has no statistics yet. A plan is made
-/// only once, because each of our statements has only one sensible plan. JIT is off: the high cost that the planner
-/// gives to disabled scans would always start it.
+/// only once, because each of our statements has only one sensible plan. JIT is off: the planner gives disabled scans a
+/// high cost, which would always trigger JIT compilation.
 ///
 /// LIMIT: while the source pauses within a transaction, this session is idle. `idle_in_transaction_session_timeout`
 /// must be longer than such a pause. A new claim of the lane does not wait for this timeout.
@@ -68,7 +68,7 @@ pub enum Pending {
 
 /// A database session at the destination, with its prepared statements.
 pub struct Session {
-    /// The driver's handle. Shared, because a started statement outlives the call that started it.
+    /// The driver's client. Shared, because a started statement outlives the call that started it.
     pub client: Arc<Client>,
     statements: HashMap<String, Statement>,
     /// The statement that created each temporary table. Kept here, because these tables live exactly as long as the
@@ -85,7 +85,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// LIMIT: cached statements. A table needs a few per shape. driftless clears a full cache.
+    /// LIMIT: cached prepared statements. Each version of a table's definition needs a few. driftless clears a full
+    /// cache.
     const STATEMENTS: usize = 512;
 
     /// Connects to the destination's server, and changes the session's settings.
@@ -104,14 +105,12 @@ impl Session {
         if standby {
             // During a failover, perhaps only standbys answer for a while. So this error is transient.
             return Err(Error::transient(
-                "open the destination: its server is a standby: promote it, or connect to its primary",
+                "cannot open the destination: its server is a standby; promote it, or connect to its primary",
             ));
         }
         let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
-        let rows = client
-            .query("select name, setting from pg_settings where name = any($1)", &[&names])
-            .await
-            .map_err(broken)?;
+        let text = "select name, setting from pg_settings where name = any($1)";
+        let rows = client.query(text, &[&names]).await.map_err(broken)?;
         let set: HashMap<String, String> =
             rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
         // Only members of pg_read_all_settings may see some log settings. A setting that driftless cannot see counts as
@@ -123,8 +122,8 @@ impl Session {
     }
 
     /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. Only Teleport's
-    /// items do, because they hold private keys. For other tables, COPY would cost too much: it needs a temporary table
-    /// for each, which slows down every commit.
+    /// items do, because they hold private keys. For other tables, COPY would cost too much: it needs one temporary
+    /// table per table, which slows down every commit.
     pub fn must_hide(&self, shape: &Shape) -> bool {
         self.logs_parameters && self.temporaries && shape.flat_key
     }
@@ -147,8 +146,8 @@ impl Session {
         self.statements.clear();
     }
 
-    /// Returns the name of the temporary table that the statement `made_by` creates. Each statement has a name of its
-    /// own, because the tables of earlier statements may still exist.
+    /// Returns the name of the temporary table that the statement `made_by` creates. Each different statement gets its
+    /// own table name, because the tables of earlier statements may still exist.
     pub fn temporary(&mut self, made_by: &str) -> String {
         let known = self.temporary.iter().position(|text| text == made_by);
         let index = known.unwrap_or_else(|| {
@@ -187,10 +186,17 @@ pub async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Error> {
 
 /// Reads the value in column `column` of `row`. Only for rows of driftless' own queries, whose types are known.
 pub fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Result<T> {
-    row.try_get(column).map_err(|_| Error::corrupt("read the destination's records: a column has an unexpected type"))
+    row.try_get(column)
+        .map_err(|_| Error::corrupt("cannot read the destination's records: a column has an unexpected type"))
 }
 
-/// Changes the settings in `PRIVILEGED` as far as the role may. Returns whether the server's log still shows
+/// Converts an epoch or a counter of driftless' records from `bigint` to `u64`. Fails if it is negative.
+pub fn unsigned(number: i64) -> Result<u64> {
+    u64::try_from(number)
+        .map_err(|_| Error::corrupt(format!("cannot read a stream's records: a number is negative: {number}")))
+}
+
+/// Changes each setting in `PRIVILEGED` that the role may change. Returns whether the server's log still shows
 /// parameters.
 ///
 /// # Errors
@@ -205,5 +211,5 @@ pub async fn guard(client: &Client) -> Result<bool, tokio_postgres::Error> {
         pairs.join(", ")
     );
     client.batch_execute(&text).await?;
-    client.query_one(LOGS_PARAMETERS, &[]).await?.try_get(0)
+    client.query_one_scalar(LOGS_PARAMETERS, &[]).await
 }

@@ -50,8 +50,8 @@ impl<'a> Sorted<'a> {
     ///
     /// # Errors
     /// Those of [`Bindings::get`].
-    pub async fn new(changes: &'a Changes, session: &Session, to: &Destination, known: &mut Bindings) -> Result<Self> {
-        let widened = known.widened;
+    pub async fn new(changes: &'a Changes, session: &Session, to: &Destination, cache: &mut Bindings) -> Result<Self> {
+        let widened = cache.widened;
         let mut sorted = Self { changes, groups: Vec::new(), sequences: Vec::new(), filled: HashMap::new() };
         let mut last = 0;
         for (index, row) in changes.iter().enumerate() {
@@ -64,7 +64,7 @@ impl<'a> Sorted<'a> {
                 last = match sorted.groups.iter().position(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
                     Some(position) => position,
                     None => {
-                        let binding = known.get(session, to, row.table).await?;
+                        let binding = cache.get(session, to, row.table).await?;
                         sorted.groups.push(Group::new(binding));
                         sorted.groups.len() - 1
                     }
@@ -80,10 +80,10 @@ impl<'a> Sorted<'a> {
                 Op::Put => group.puts.push(index),
             }
         }
-        if known.widened != widened {
+        if cache.widened != widened {
             // `get` has added a column to the destination. Bind all groups again, so that they write it, too.
             for group in &mut sorted.groups {
-                group.binding = known.get(session, to, &Arc::clone(&group.binding.table)).await?;
+                group.binding = cache.get(session, to, &Arc::clone(&group.binding.table)).await?;
             }
         }
         for group in &mut sorted.groups {
@@ -127,18 +127,11 @@ impl<'a> Sorted<'a> {
 
 impl Group {
     fn new(binding: Arc<Binding>) -> Self {
-        Self {
-            binding,
-            clear: false,
-            deletes: Vec::new(),
-            puts: Vec::new(),
-            fresh: Vec::new(),
-            patches: Vec::new(),
-            moved: Vec::new(),
-        }
+        let (deletes, puts, fresh, patches, moved) = Default::default();
+        Self { binding, clear: false, deletes, puts, fresh, patches, moved }
     }
 
-    /// Returns all changes that write a row. The others delete rows.
+    /// Returns all changes of this group that insert or update a row.
     pub fn written(&self) -> Vec<u32> {
         [&self.puts[..], &self.fresh, &self.patches, &self.moved].concat()
     }

@@ -5,7 +5,6 @@
 //!
 //! Invariant: a row's value reaches the server only as a parameter or as COPY data, never inside a statement's text.
 
-use std::fmt::Write;
 use std::ops::Range;
 
 /// The form in which a column's values are sent.
@@ -40,11 +39,7 @@ pub struct Feed<'a> {
 }
 
 impl Feed<'_> {
-    /// Returns the feed as an item of FROM.
-    fn from(&self) -> String {
-        self.relation(false)
-    }
-
+    /// Returns the feed as an item of FROM. `numbered` adds the column `ord` to array parameters.
     fn relation(&self, numbered: bool) -> String {
         if let Some(table) = self.temporary {
             return format!("{table} s");
@@ -85,32 +80,29 @@ pub fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
         values.push_str(&format!(", {value}"));
     }
     let overriding = if overriding { "overriding system value " } else { "" };
-    format!("insert into {table} as t ({names}) {overriding}select {values} from {}", feed.from())
+    format!("insert into {table} as t ({names}) {overriding}select {values} from {}", feed.relation(false))
 }
 
 /// Returns the statement that inserts the rows of the feed, and updates all columns of a row whose key exists. With
 /// `skip_equal`, the statement does not write rows that are already equal.
 pub fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, skip_equal: bool) -> String {
-    let mut out = insert(table, feed, overriding);
     let name = |i: usize| feed.columns[i].name.to_owned();
-    let rest: Vec<usize> = (0..feed.columns.len()).filter(|i| !key.contains(i)).collect();
-    write!(out, " on conflict ({}) do ", list(key.iter().copied(), name)).expect("a String takes everything");
-    if rest.is_empty() {
-        return out + "nothing";
+    let insert = format!("{} on conflict ({})", insert(table, feed, overriding), list(key.iter().copied(), name));
+    let rest = || (0..feed.columns.len()).filter(|i| !key.contains(i));
+    if rest().next().is_none() {
+        return format!("{insert} do nothing");
     }
-    let sets = list(rest.iter().copied(), |i| format!("{0} = excluded.{0}", name(i)));
-    write!(out, "update set {sets}").expect("a String takes everything");
-    if skip_equal {
-        let old = list(rest.iter().copied(), |i| format!("t.{}", name(i)));
-        let new = list(rest.iter().copied(), |i| format!("excluded.{}", name(i)));
-        write!(out, " where ({old}) is distinct from ({new})").expect("a String takes everything");
+    let sets = list(rest(), |i| format!("{0} = excluded.{0}", name(i)));
+    let row = |alias: &str| list(rest(), |i| format!("{alias}.{}", name(i)));
+    match skip_equal {
+        true => format!("{insert} do update set {sets} where ({}) is distinct from ({})", row("t"), row("excluded")),
+        false => format!("{insert} do update set {sets}"),
     }
-    out
 }
 
 /// Returns the statement that deletes the rows that match a row of the feed in all its columns.
 pub fn delete(table: &str, feed: &Feed<'_>) -> String {
-    format!("delete from {table} t using {} where {}", feed.from(), feed.join(0..feed.columns.len()))
+    format!("delete from {table} t using {} where {}", feed.relation(false), feed.join(0..feed.columns.len()))
 }
 
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the others get new
@@ -122,7 +114,7 @@ pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
     format!(
         "with u as (update {table} t set {sets} from {} where {} returning 1) \
          select 1 / ((select count(*) from u) = ${count}::bigint)::int",
-        feed.from(),
+        feed.relation(false),
         feed.join(0..key)
     )
 }
@@ -143,9 +135,9 @@ fn select_list(columns: &[(&str, Form)]) -> String {
     })
 }
 
-/// Returns the statement that finds the existing rows that conflict with rows of the feed in a constraint. Its result
-/// has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's expressions,
-/// each with its operator. `within` is the constraint's condition.
+/// Returns the statement that finds the existing rows with which the feed's rows would violate a constraint. Each
+/// result row has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's
+/// expressions, each with its operator. `within` is the constraint's WHERE condition, if it has one.
 pub fn conflicts(
     table: &str,
     feed: &Feed<'_>,
@@ -180,9 +172,9 @@ pub fn copy(table: &str, columns: &[&str], form: Form) -> String {
     format!("copy {table} ({}) from stdin (format {format})", columns.join(", "))
 }
 
-/// Advances the lane's record by compare-and-set, together with its positions. Fails with a division by zero unless the
-/// record has this epoch and the previous commit number; otherwise returns one row. Parameters: stream, lane, epoch,
-/// number, forgotten partitions, partitions and positions.
+/// Raises the commit number in the lane's record by compare-and-set, and writes the lane's positions. Returns one row
+/// if the record has this epoch and the previous commit number; otherwise fails with a division by zero. Parameters:
+/// stream, lane, epoch, number, partitions to forget, partitions to write, and their positions.
 pub const ADVANCE: &str = "\
     with cas as (update driftless.lane set number = $4::bigint, refreshed = now() \
         where stream = $1::text and lane = $2::int and epoch = $3::bigint and number = $4::bigint - 1 and open returning 1), \

@@ -34,11 +34,11 @@ pub struct TargetColumn {
     pub in_arrays: bool,
     /// Whether the column is GENERATED ALWAYS AS IDENTITY.
     pub always: bool,
-    /// Whether an insert must give a value: the column has no default and takes no NULL.
+    /// Whether an insert must give a value: the column is NOT NULL and has no default.
     pub required: bool,
-    /// Whether the server computes the values.
+    /// Whether the column is a generated column.
     pub generated: bool,
-    /// Whether the column takes no NULL.
+    /// Whether the column is NOT NULL.
     pub not_null: bool,
     /// The value that the server returns for rows written before the column was added; `None` for NULL.
     pub older: Option<String>,
@@ -51,8 +51,8 @@ pub struct Target {
     pub name: String,
     /// The table's qualified and quoted name, for inserts.
     pub sql: String,
-    /// The table as SQL for FROM, without the rows of tables that inherit from it. The source's changes never affect
-    /// those rows.
+    /// The SQL that names the table in a FROM clause. It excludes the rows of tables that inherit from this one,
+    /// because the source's changes never affect those rows.
     pub rows: String,
     /// The table's OID.
     pub oid: u32,
@@ -103,14 +103,14 @@ impl Target {
     /// Config for something that is not a table.
     pub async fn find(session: &Session, schema: &str, name: &str) -> Result<Option<Self>> {
         let full = name::text(schema, name);
-        let attempt = || format!("look up table {full:?} in the destination");
-        let broken = |error: tokio_postgres::Error| translate(&error, attempt());
+        let attempt = format!("look up table {full:?} in the destination");
+        let broken = |error: tokio_postgres::Error| translate(&error, &attempt);
         let client = &session.client;
         let Some(row) = client.query_opt(TABLE, &[&schema, &name]).await.map_err(broken)? else { return Ok(None) };
         let (oid, kind, truncate): (u32, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let unlogged = get(&row, 3)?;
         if kind != "r" && kind != "p" {
-            return Err(Error::config(format!("{}: it is not a table", attempt())));
+            return Err(Error::config(format!("cannot {attempt}: it is not a table")));
         }
         let mut columns = Vec::new();
         for row in client.query(COLUMNS, &[&oid]).await.map_err(broken)? {
@@ -129,13 +129,12 @@ impl Target {
                 older: get(&row, 9)?,
             });
         }
-        let unique = client.query(UNIQUE, &[&oid]).await.map_err(broken)?;
-        let unique: Vec<Vec<String>> = unique.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
+        let unique = client.query_scalar(UNIQUE, &[&oid]).await.map_err(broken)?;
         let sql = qualified(schema, name);
         // All rows of a partitioned table are in its partitions.
         let rows = if kind == "p" { sql.clone() } else { format!("only {sql}") };
         let empty = format!("select not exists (select from {rows})");
-        let was_empty = get(&client.query_one(&empty, &[]).await.map_err(broken)?, 0)?;
+        let was_empty = client.query_one_scalar(&empty, &[]).await.map_err(broken)?;
         Ok(Some(Self { name: full, sql, rows, oid, columns, unique, truncate, was_empty, unlogged }))
     }
 
@@ -151,9 +150,9 @@ impl Target {
             .any(|index| index.len() == columns.len() && columns.iter().all(|c| index.iter().any(|i| i == c)))
     }
 
-    /// Lists what keeps rows of the source's table `shape` from being written to this table. Each entry continues a
-    /// sentence that begins with the table's name. `filled` lists columns that `shape` lacks, but that get a constant
-    /// value: see [`Binding::backfills`].
+    /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each entry continues a sentence
+    /// that begins with the table's name. `filled` lists columns that `shape` lacks, but that get a constant value: see
+    /// [`Binding::backfills`].
     pub fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
@@ -190,7 +189,7 @@ impl Target {
             return Ok(());
         }
         Err(Error::config(format!(
-            "write to table {:?} of the destination: it {}: alter it to match the source, and start again",
+            "cannot write to table {:?} of the destination: it {}; alter it to match the source, and start again",
             self.name,
             misfits.join(", ")
         )))
@@ -230,13 +229,13 @@ pub struct Binding {
     pub target: Arc<Target>,
     /// For each column of the source's table, the index of the destination's column in [`Target::columns`].
     pub map: Vec<usize>,
-    /// Whether a unique index covers the table's key. Without one, as during a bulk load, driftless can only insert
-    /// rows.
+    /// Whether a unique index covers the table's key. Without such an index, as during the first copy, driftless can
+    /// only insert rows.
     pub keyed: bool,
     /// Whether an upsert skips existing rows that are already equal.
     pub skip_equal: bool,
-    /// The columns that were added to the source's table after this `shape`, with their values in older rows: see
-    /// [`widen::backfills`].
+    /// The columns that the source's table has now but `shape` lacks, each with the value that rows of this older shape
+    /// get: see [`widen::backfills`].
     pub backfills: Vec<(String, String)>,
 }
 
@@ -278,11 +277,16 @@ impl Binding {
         if self.shape.flat_key { Form::Binary } else { self.form(index) }
     }
 
-    /// Returns the forms of the values in `columns` of the source's table. The first `keys` of them come from a row's
-    /// key.
+    /// Returns the form (text or binary) of each of `columns`, which are indexes into the source's table. The first
+    /// `keys` columns take their values from the row's key.
     pub fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
         let form = |(position, &index)| if position < keys { self.key_form(index) } else { self.form(index) };
         columns.iter().enumerate().map(form).collect()
+    }
+
+    /// Returns the quoted name and the form of each of `columns` of the source's table, for a select list.
+    pub fn selection(&self, columns: &[usize]) -> Vec<(&str, Form)> {
+        columns.iter().map(|&index| (&*self.column(index).quoted, self.form(index))).collect()
     }
 
     /// Returns column `index` of the source's table as a column of a statement's input, whose values are in `form`.

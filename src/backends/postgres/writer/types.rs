@@ -1,13 +1,13 @@
 //! Adds new parts of the source's types to the destination's types: labels of an enum, attributes of a composite type.
 //!
 //! The stream does not report such changes. When the destination refuses a row that uses a new label or attribute,
-//! driftless reads the source's catalog again. Invariant: driftless only adds labels and attributes. If one may have
-//! been renamed at the source, an operator must decide, because existing rows use the old name.
+//! driftless reads the source's catalog again. Invariant: driftless only adds labels and attributes. If a label or an
+//! attribute may have been renamed at the source, an operator must decide, because existing rows use the old name.
 
 use std::collections::HashSet;
 
 use super::destination::Destination;
-use super::session::{Session, get};
+use super::session::Session;
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl::{literal, qualified, quote};
 use crate::backends::postgres::shape::{Shape, UserTypeKind};
@@ -28,8 +28,8 @@ const ATTRIBUTES: &str = "\
 /// was missing.
 ///
 /// # Errors
-/// Refused if the role may not add them, Config if one may have been renamed; also errors of the source.
-pub async fn renew(destination: &Destination, changes: &Changes) -> Result<bool> {
+/// Refused if the role may not add them, Config if one of them may have been renamed; also errors of the source.
+pub async fn add_missing(destination: &Destination, changes: &Changes) -> Result<bool> {
     let Some(source) = destination.source() else { return Ok(false) };
     let tables = changes.iter().map(|row| row.table).filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();
@@ -45,22 +45,20 @@ pub async fn renew(destination: &Destination, changes: &Changes) -> Result<bool>
                 _ => continue,
             };
             let name = qualified(&one.schema, &one.name);
-            let attempt = || format!("write to table {:?} of the destination: its type {name}", shape.full_name());
-            let row = session.client.query_one(parts, &[&name]).await;
+            let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
             let failed = |error| translate(&error, format!("look up type {name} at the destination"));
-            let there: Vec<String> = get(&row.map_err(failed)?, 0)?;
+            let there: Vec<String> = session.client.query_one_scalar(parts, &[&name]).await.map_err(failed)?;
             let statements = match &one.kind {
                 UserTypeKind::Enum(labels) => additions(&name, labels, &there),
                 UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
                 _ => Ok(Vec::new()),
             };
-            for statement in statements.map_err(|why| Error::config(attempt() + &why))? {
+            for statement in statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))? {
                 if let Err(error) = session.client.batch_execute(&statement).await {
-                    let error = translate(&error, attempt() + " lacks a label or an attribute");
+                    let error = translate(&error, format!("{attempt} lacks a label or an attribute"));
                     let by_hand = format!(
-                        "{} lacks a label or an attribute that this role may not add: run `{statement}` there as the \
-                         type's owner",
-                        attempt()
+                        "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
+                         there as the type's owner"
                     );
                     return Err(if error.fault() == Fault::Refused { Error::refused(by_hand) } else { error });
                 }

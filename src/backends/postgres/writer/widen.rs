@@ -2,8 +2,8 @@
 //!
 //! PostgreSQL gives all existing rows the same value in a new column. It stores this value once, in the catalog, so the
 //! stream does not contain it. The column's default may have changed since. The destination's existing rows get the
-//! value when driftless adds the column. Rows that arrive later in the older shape get it when they are written
-//! ([`backfills`]).
+//! value when driftless adds the column. Rows that arrive later without the new column get the value when they are
+//! written ([`backfills`]).
 //!
 //! Invariants: if that value cannot be known, driftless adds nothing. An operator must handle every other difference
 //! between two tables. That includes a column that may only have been renamed.
@@ -27,32 +27,30 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 /// Adds the columns of `shape` that the destination's table lacks. Returns whether there were any.
 ///
 /// # Errors
-/// Config for a column that may be a renamed one, or whose value in existing rows cannot be known.
+/// Config if a missing column may only have been renamed, or if its value in existing rows is unknown.
 pub async fn widen(session: &Session, destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<bool> {
     let additions = additions(destination, target, shape)?;
     if additions.is_empty() {
         return Ok(false);
     }
+    let failed = |error| translate(&error, format!("create the types of table {:?} in the destination", target.name));
     for statement in ddl::types(shape) {
-        let made = session.client.batch_execute(&statement).await;
-        made.map_err(|error| {
-            translate(&error, format!("create the types of table {:?} in the destination", target.name))
-        })?;
+        session.client.batch_execute(&statement).await.map_err(failed)?;
     }
     for (column, older) in additions {
-        let attempt = || format!("add column {:?} to table {:?} of the destination", column.name, target.name);
+        let attempt = format!("add column {:?} to table {:?} of the destination", column.name, target.name);
         let sql = add(&target.sql, column, older);
         if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
-                return Err(Error::transient(format!("{}: another stream has just added it", attempt())));
+                return Err(Error::transient(format!("cannot {attempt}: another stream has just added it")));
             }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
-                    "{}: the table belongs to another role: run `{sql}` there as its owner; then the stream continues",
-                    attempt()
+                    "cannot {attempt}: the table belongs to another role; run `{sql}` there as its owner; then the \
+                     stream continues"
                 )));
             }
-            let error = translate(&error, attempt());
+            let error = translate(&error, attempt);
             let locked = locks::is_locked(&error);
             return Err(if locked { locks::with_lock_holder(destination, error, &target.sql).await } else { error });
         }
@@ -82,21 +80,21 @@ pub fn additions<'s>(
     let missing = missing(target, shape);
     let before = destination.fitted(&target.name);
     if let Some(why) = renamed(target, shape, before.as_deref()) {
-        return Err(Error::config(format!("write to {why}")));
+        return Err(Error::config(format!("cannot write to {why}")));
     }
     if target.misfits(shape, &[]).len() > missing.len() {
         // There are other differences too. Add nothing; the caller reports all of them.
         return Ok(Vec::new());
     }
-    let known = |column: &'s Column| match older(column, shape, before.as_deref()) {
+    let with_older = |column: &'s Column| match older(column, shape, before.as_deref()) {
         Some(older) if !column.type_name.is_empty() => Ok((column, older)),
         _ => Err(Error::config(format!(
-            "add column {:?} to table {:?} of the destination: the stream does not contain the source's values for \
-             older rows: add the column yourself, {THEN}",
+            "cannot add column {:?} to table {:?} of the destination: the stream does not contain the source's values \
+             for older rows; add the column yourself, {THEN}",
             column.name, target.name
         ))),
     };
-    missing.into_iter().map(known).collect()
+    missing.into_iter().map(with_older).collect()
 }
 
 /// If an operator has already added the source's new columns to the destination's table, records that the tables fit.
@@ -115,8 +113,8 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
         return Ok(());
     }
     Err(Error::position_lost(format!(
-        "write to table {:?} of the destination: driftless did not add column {}, and older rows lack the source's \
-         values in it: a resync corrects the copy",
+        "cannot write to table {:?} of the destination: column {} was added there outside driftless, so older rows \
+         lack the source's values in it; a resync corrects the copy",
         target.name,
         unfilled.join(", ")
     )))
@@ -136,9 +134,11 @@ fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
     shape.columns.iter().filter(|column| target.column(&column.name).is_none()).collect()
 }
 
-/// Returns an explanation if a column that the destination lacks may be a renamed one. driftless suspects a rename if
-/// the destination also has a column that the source no longer has. `before` is the source's table when it last matched
-/// the destination's. A column that `before` lacks does not count, because only the destination ever had it.
+/// Returns an explanation if the source may have renamed a column. driftless suspects a rename if each of the two
+/// tables has a column that the other lacks.
+///
+/// `before` is the source's table when it last matched the destination's. An extra column of the destination counts
+/// only if `before` had it too; otherwise the source never had that column.
 pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
@@ -170,8 +170,8 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
     // If the source has rewritten all rows, perhaps when it added the column, each row may have its own value.
     let same_rows =
         |files: &String| files.is_empty() || before.is_some_and(|before| before.rewritten.as_ref() == Some(files));
-    let says_nothing = column.default.is_none() && column.identity.is_none() && !column.not_null;
-    (says_nothing || shape.rewritten.as_ref().is_some_and(same_rows)).then_some(None)
+    let is_always_null = column.default.is_none() && column.identity.is_none() && !column.not_null;
+    (is_always_null || shape.rewritten.as_ref().is_some_and(same_rows)).then_some(None)
 }
 
 /// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
@@ -195,9 +195,9 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     out
 }
 
-/// Returns the columns that the source added between `shape` and `latest`: the quoted name, and the SQL value for rows
-/// that still arrive in `shape`. Leaves out a column if the destination's default gives the same value, or if the value
-/// cannot be known.
+/// Returns the columns that the table's current definition `latest` has and its older definition `shape` lacks. Each
+/// entry is the quoted name, and the SQL value to write for rows that still arrive without the column. Leaves out a
+/// column if the destination's default gives the same value, or if the value cannot be known.
 pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {

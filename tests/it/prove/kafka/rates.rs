@@ -50,7 +50,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
     let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
     let (stream, owner, scope) = (route.stream.clone(), Owner("rates".into()), route.scope.clone());
-    let claim = Claim { stream, lane: 0, owner, scope, seen: None, still: None, foreign: false };
+    let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
     let (_, mut writer) = route.sink.sink.as_ref().unwrap().claim(&claim).await.unwrap();
     let upto = [(StreamMark::Settled(1).id(), Position::End)].into_iter().collect();
     writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();

@@ -1,5 +1,5 @@
-//! Resolves a time or a position to a *place*: the last checkpoint up to that target at which no source transaction is
-//! open.
+//! Resolves a time or a position to a *recovery point*: the last checkpoint up to that target at which no source
+//! transaction is open.
 //!
 //! For a time, driftless reads the log in order and stops before the first transaction that was committed after that
 //! time, like PostgreSQL's `recovery_target_time`. So commit times need not be in order. Each partition has its own
@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use super::{instant, part};
 use crate::error::{Error, Result};
-use crate::journal::reader::{Given, Reader};
+use crate::journal::reader::{Fetched, Reader};
 use crate::journal::records::{JournalState, Note};
 use crate::journal::segment::{head_of, segments};
 use crate::journal::{Disk, Keys};
 use crate::model::{Batch, Checkpoint, Micros, PartitionId, Position};
 
-/// A target in a journal, like a recovery target in PostgreSQL. [`place`] resolves it to a checkpoint.
+/// A target in a journal, like a recovery target in PostgreSQL. [`find_point`] resolves it to a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bound {
     /// Stop before the first transaction that was committed after this time.
@@ -29,14 +29,14 @@ pub enum Bound {
 
 /// A checkpoint in a journal at which no source transaction is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RecoveryPoint {
     /// The position of each partition.
     pub at: Checkpoint,
     /// The sequence of the frame that holds the first change after `at`. If no change follows, one more than the last
     /// frame that was read.
     pub frame: u64,
     /// Whether the journal has a change after `at`.
-    pub goes_on: bool,
+    pub has_more: bool,
     /// The latest known commit time up to `at`; 0 if none is known. Meaningful only for [`Bound::Time`].
     pub latest: Micros,
 }
@@ -47,7 +47,7 @@ pub struct Place {
 /// PositionLost, when the journal begins after `bound`, or ends before the position in `bound`; Corrupt, when anything
 /// on the way there is damaged; Config, when the journal is empty, holds no commit times, or captured nothing around
 /// the time in `bound`.
-pub fn place(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<Place> {
+pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
     let at_segment = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
     match bound {
         Bound::Time(time) => {
@@ -60,13 +60,8 @@ pub fn place(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> 
                     return seek(at_segment(*first), bound, state.latest, through);
                 }
             }
-            Err(match all.first() {
-                Some(first) => {
-                    let text = format!("find a time in the journal: the journal begins later, at frame {first}");
-                    Error::position_lost(text)
-                }
-                None => nothing(),
-            })
+            let Some(first) = all.first() else { return Err(empty_journal()) };
+            Err(Error::position_lost(format!("cannot find that time: the journal begins later, at frame {first}")))
         }
         Bound::Position(partition, position) => {
             seek(Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?, bound, 0, through)
@@ -79,96 +74,90 @@ pub fn place(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> 
                     return Ok(found);
                 }
             }
-            Err(nothing())
+            Err(empty_journal())
         }
     }
 }
 
-/// Fails if `time` lies between the last change before a gap and the moment when capturing began again: the state at
-/// that time is unknown. A segment after a gap begins without the position of any partition, like the very first one.
+/// Fails if `time` lies in a gap, where the source's state is unknown. A gap lasts from the last captured change until
+/// capturing began again. The segment `first` follows a gap if its initial `state` holds no positions, unless it is the
+/// journal's very first segment.
 fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
     if !state.reached.is_empty() || first == 1 {
         return Ok(());
     }
     let made = head_of(&**disk, first)?.map_or(0, |head| head.made);
-    match time < made {
-        true => Err(Error::config(format!(
-            "find {} in the journal: driftless captured nothing between {} and {}, so the state at that time is \
-             unknown",
-            instant(time),
-            instant(state.latest),
-            instant(made)
-        ))),
-        false => Ok(()),
+    if time >= made {
+        return Ok(());
     }
+    let (time, from, to) = (instant(time), instant(state.latest), instant(made));
+    Err(Error::config(format!(
+        "cannot find {time} in the journal: driftless captured nothing between {from} and {to}, so the state at that \
+         time is unknown"
+    )))
 }
 
-fn nothing() -> Error {
-    Error::config("find a position in the journal: the journal is still empty")
+fn empty_journal() -> Error {
+    Error::config("cannot find a position in the journal: the journal is still empty")
 }
 
-/// Advances `reader` to resolve `bound`. `latest` is the latest commit time before the reader's start, which the reader
-/// may not know yet.
-fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<Place> {
+/// Reads from `reader` until it finds the recovery point for `bound`. `latest` is the latest commit time before the
+/// reader's start. The caller passes it because a new reader may not know it yet.
+fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<RecoveryPoint> {
     let mut seeker = Seeker {
         bound,
         at: Checkpoint::default(),
-        cut: BTreeSet::new(),
+        stopped: BTreeSet::new(),
         open: BTreeMap::new(),
         began: false,
         frame: 0,
-        latest: reader.latest().max(latest),
+        latest: reader.state.latest.max(latest),
     };
     if !reader.reached().is_empty() {
         seeker.begin(reader.reached(), None);
     }
     loop {
         let mut batch = Batch::unpooled();
-        let latest = reader.latest().max(latest);
+        let latest = reader.state.latest.max(latest);
         match reader.next(&mut batch, usize::MAX, through)? {
-            Given::Run => {
+            Fetched::Run => {
                 if !seeker.began {
                     seeker.begin(reader.reached(), Some(&batch));
                 }
-                match seeker.take(&batch)? {
-                    true => seeker.cut_at(&batch.partition, reader.sequence()),
-                    false => {
-                        seeker.follow(&batch, reader.sequence());
-                        seeker.latest = seeker.latest.max(latest);
-                    }
+                if seeker.take(&batch)? {
+                    seeker.stop_at(&batch.partition, reader.sequence());
+                } else {
+                    seeker.follow(&batch, reader.sequence());
+                    seeker.latest = seeker.latest.max(latest);
                 }
-                if seeker.is_over() {
+                if seeker.is_done() {
                     break;
                 }
             }
             // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
             // reached.
-            Given::Note(Note::Gap { .. }) if !seeker.cut.is_empty() => break,
-            Given::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
-                seeker.at.retain(|partition| !lost.names(partition) || seeker.cut.contains(partition));
+            Fetched::Note(Note::Gap { .. }) if !seeker.stopped.is_empty() => break,
+            Fetched::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
+                seeker.at.retain(|partition| !lost.names(partition) || seeker.stopped.contains(partition));
             }
-            Given::Note(_) | Given::Page(_) => {}
-            Given::End => break,
-            Given::Torn(cut) => {
-                return Err(Error::corrupt(format!(
-                    "read the journal: segment {} is truncated at byte {}, before frames that were already durable",
-                    cut.segment, cut.at
-                )));
-            }
+            Fetched::Note(_) | Fetched::Page(_) => {}
+            Fetched::End => break,
+            Fetched::Torn(cut) => return Err(cut.into_error()),
         }
     }
     if !seeker.began {
         seeker.begin(reader.reached(), None);
     }
-    let goes_on = seeker.frame != 0;
-    let frame = if goes_on { seeker.frame } else { reader.needs() };
-    Ok(Place { at: seeker.at, frame, goes_on, latest: seeker.latest })
+    let has_more = seeker.frame != 0;
+    let frame = if has_more { seeker.frame } else { reader.needs() };
+    Ok(RecoveryPoint { at: seeker.at, frame, has_more, latest: seeker.latest })
 }
 
 struct Seeker<'b> {
     bound: &'b Bound,
     at: Checkpoint,
-    cut: BTreeSet<PartitionId>,
+    /// The partitions whose stopping point was found.
+    stopped: BTreeSet<PartitionId>,
     /// For each partition with an open transaction, the frame in which that transaction began.
     open: BTreeMap<PartitionId, u64>,
     began: bool,
@@ -177,8 +166,8 @@ struct Seeker<'b> {
 }
 
 impl Seeker<'_> {
-    /// Sets the position of each partition from `reached`. If the batch `first` was already read, its partition is set
-    /// to where the batch begins.
+    /// Sets the starting position of each partition from `reached`. If the reader has already returned a batch, pass it
+    /// as `first`: its partition then starts where that batch begins.
     fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
         self.began = true;
         for (partition, position) in reached.iter() {
@@ -187,9 +176,9 @@ impl Seeker<'_> {
         }
     }
 
-    /// Records the first frame after the stopping point of `partition`: `frame`, or the earlier frame in which the open
-    /// transaction began.
-    fn cut_at(&mut self, partition: &PartitionId, frame: u64) {
+    /// Records the first frame with a change after the stopping point of `partition`. This is `frame`, unless a
+    /// transaction is still open: then it is the frame in which that transaction began.
+    fn stop_at(&mut self, partition: &PartitionId, frame: u64) {
         let frame = self.open.remove(partition).unwrap_or(frame);
         self.frame = if self.frame == 0 { frame } else { self.frame.min(frame) };
     }
@@ -209,7 +198,7 @@ impl Seeker<'_> {
     /// Advances `at` through `batch`. Returns true if the partition's stopping point lies before the end of the batch.
     fn take(&mut self, batch: &Batch) -> Result<bool> {
         let partition = &batch.partition;
-        if self.cut.contains(partition) {
+        if self.stopped.contains(partition) {
             return Ok(true);
         }
         if !self.at.names(partition) {
@@ -219,7 +208,7 @@ impl Seeker<'_> {
         for index in 0..=batch.len() {
             while let Some(mark) = marks.next_if(|mark| mark.changes <= index) {
                 if matches!(self.bound, Bound::Position(own, at) if own == partition && mark.upto > *at) {
-                    return Ok(self.cut.insert(partition.clone()));
+                    return Ok(self.stopped.insert(partition.clone()));
                 }
                 self.at.advance(partition, &mark.upto);
             }
@@ -232,12 +221,12 @@ impl Seeker<'_> {
             }
             if at == 0 {
                 return Err(Error::config(
-                    "find a time in the journal: its changes have no commit times, because the source does not record \
-                     them; use positions instead",
+                    "cannot find a time in the journal: its changes have no commit times, because the source does not \
+                     record them; use positions instead",
                 ));
             }
             if at > *time {
-                return Ok(self.cut.insert(partition.clone()));
+                return Ok(self.stopped.insert(partition.clone()));
             }
             self.latest = self.latest.max(at);
         }
@@ -245,14 +234,13 @@ impl Seeker<'_> {
     }
 
     /// Returns whether the search is complete.
-    fn is_over(&self) -> bool {
+    fn is_done(&self) -> bool {
         match self.bound {
             Bound::End => false,
-            Bound::Position(..) => !self.cut.is_empty(),
+            Bound::Position(..) => !self.stopped.is_empty(),
             Bound::Time(_) => {
-                let done =
-                    |(partition, at): (&PartitionId, &Position)| *at == Position::End || self.cut.contains(partition);
-                !self.cut.is_empty() && self.at.iter().all(done)
+                let done = |(name, at): (&PartitionId, &Position)| *at == Position::End || self.stopped.contains(name);
+                !self.stopped.is_empty() && self.at.iter().all(done)
             }
         }
     }

@@ -3,9 +3,9 @@
 //!
 //! During that time the lane's row shows no progress, because its next update belongs to the open transaction. So
 //! another session updates a separate heartbeat row. Invariant: heartbeats never block commits or claims, and are never
-//! blocked by them. So the epoch is part of the row's key: a claim *adds* a row for the new epoch and does not touch
-//! the old one. The previous owner may keep updating its own row, but only the row of the lane's current epoch is read.
-//! A commit, staged or not, never touches these rows.
+//! blocked by them. To ensure that, the epoch is part of the row's key. A claim *adds* a row for the new epoch, and
+//! does not touch the old row. The previous owner may keep updating its own row, but only the row of the lane's current
+//! epoch is read. A commit, staged or not, never touches these rows.
 
 use std::time::Duration;
 
@@ -25,28 +25,28 @@ const SESSION: Session =
 
 /// Makes heartbeats wait for neither the disk nor a synchronous standby, because a lost heartbeat does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";
-const MOVE: &str = "update driftless.beat set beat = beat + 1 where stream = $1 and lane = $2 and epoch = $3";
+const INCREMENT: &str = "update driftless.beat set beat = beat + 1 where stream = $1 and lane = $2 and epoch = $3";
 /// Inserts the heartbeat row of a lane's new epoch, in the claim's transaction. Parameters: stream, lane, epoch.
-pub(super) const BEGIN: &str =
+pub(super) const INSERT: &str =
     "insert into driftless.beat (stream, lane, epoch) values ($1, $2, $3) on conflict do nothing";
 /// Deletes the heartbeat rows of the lane's earlier epochs, after a claim has committed. Skips a row that an earlier
 /// owner has locked at this moment; a later claim deletes it. Parameters: stream, lane.
-pub(super) const FORGET_OLDER: &str = "\
+pub(super) const DELETE_OLDER: &str = "\
     delete from driftless.beat where ctid = any (array(select b.ctid from driftless.beat b \
         join driftless.lane l on l.stream = b.stream and l.lane = b.lane and l.epoch > b.epoch \
         where b.stream = $1 and b.lane = $2 for update of b skip locked))";
 
-/// The database session that sends heartbeats. The first heartbeat opens it. After a failed or dropped heartbeat, the
-/// next one opens a new session.
+/// The database session that sends heartbeats. The first heartbeat opens it. If a heartbeat fails or is cancelled, the
+/// next heartbeat opens a new session.
 #[derive(Default)]
-pub struct Beats(Mutex<Option<Client>>);
+pub struct Heartbeats(Mutex<Option<Client>>);
 
-impl Beats {
-    /// Sends a heartbeat for a lane: see [`crate::sink::Sink::beat`].
-    pub async fn beat(&self, destination: &Destination, stream: &StreamId, lane: u16, epoch: u64) -> Result<()> {
+impl Heartbeats {
+    /// Sends a heartbeat for a lane: see [`crate::sink::Sink::heartbeat`].
+    pub async fn send(&self, destination: &Destination, stream: &StreamId, lane: u16, epoch: u64) -> Result<()> {
         let broken = |error| translate(&error, format!("send a heartbeat for lane {lane} of stream {stream}"));
         let mut held = self.0.lock().await;
-        // The client goes back into `held` only after the server has answered. So a dropped heartbeat closes its
+        // The client goes back into `held` only after the server has answered. So a cancelled heartbeat closes its
         // session.
         let client = match held.take().filter(|client| !client.is_closed()) {
             Some(client) => client,
@@ -58,7 +58,7 @@ impl Beats {
         };
         let (name, lane, epoch) = (stream.as_str(), i32::from(lane), epoch.cast_signed());
         client
-            .query_typed(MOVE, &[(&name, Type::TEXT), (&lane, Type::INT4), (&epoch, Type::INT8)])
+            .query_typed(INCREMENT, &[(&name, Type::TEXT), (&lane, Type::INT4), (&epoch, Type::INT8)])
             .await
             .map_err(broken)?;
         *held = Some(client);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::image::{FAMILIES, Image, Pass};
 use super::rules::Rules;
-use super::{Filter, Say, Why, ranges};
+use super::{Filter, Reason, Verdict, ranges};
 use crate::convert::Bodies;
 use crate::error::Result;
 use crate::model::{Batch, Checkpoint, Edit, Position, Table};
@@ -20,9 +20,10 @@ use crate::telemetry;
 /// LIMIT: if the filter drops every row of a page, the scan reads at least this many bytes for the next page.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// The filter of one stream. It stands between the engine and both the source and the sink. Cheap to clone.
+/// The filter of one stream. It wraps the source and both stores, so that the engine sees only filtered rows. Cheap to
+/// clone.
 #[derive(Clone)]
-pub struct Edge(Arc<Inner>);
+pub struct StreamFilter(Arc<Inner>);
 
 struct Inner {
     stream: String,
@@ -30,7 +31,7 @@ struct Inner {
     logged: Mutex<BTreeSet<String>>,
 }
 
-impl Edge {
+impl StreamFilter {
     /// Creates the filter for one stream. `source` and `sink` read and change the bodies of the two backends.
     ///
     /// # Errors
@@ -42,20 +43,20 @@ impl Edge {
 
     /// Wraps a source, so that its changes pass through the filter.
     pub fn source(&self, inner: Arc<dyn Source>) -> Arc<dyn Source> {
-        Arc::new(FilteredSource { inner, edge: self.clone() })
+        Arc::new(FilteredSource { inner, filter: self.clone() })
     }
 
     /// Wraps the source's store, so that its rows pass through the filter.
     pub fn source_store(&self, inner: Arc<dyn Store>) -> Arc<dyn Store> {
-        Arc::new(SourceStore { inner, edge: self.clone() })
+        Arc::new(SourceStore { inner, filter: self.clone() })
     }
 
     /// Wraps the sink's store, to hide the rows that the filter would never copy there.
     pub fn sink_store(&self, inner: Arc<dyn Store>) -> Arc<dyn Store> {
-        Arc::new(SinkStore { inner, edge: self.clone() })
+        Arc::new(SinkStore { inner, filter: self.clone() })
     }
 
-    fn filter(&self) -> &Filter {
+    fn rules(&self) -> &Filter {
         &self.0.image.filter
     }
 
@@ -84,7 +85,7 @@ impl Edge {
         for (why, count) in &pass.counts {
             telemetry::left_out(stream, why.name(), *count);
         }
-        let unreadable = pass.counts.iter().any(|(why, _)| *why == Why::NotJson);
+        let unreadable = pass.counts.iter().any(|(why, _)| *why == Reason::NotJson);
         if !unreadable && pass.families.is_empty() {
             return;
         }
@@ -102,7 +103,7 @@ impl Edge {
 
 struct FilteredSource {
     inner: Arc<dyn Source>,
-    edge: Edge,
+    filter: StreamFilter,
 }
 
 impl Source for FilteredSource {
@@ -126,25 +127,25 @@ impl Source for FilteredSource {
         self.inner.keep(from)
     }
 
-    fn strained(&self) -> bool {
-        self.inner.strained()
+    fn is_near_limit(&self) -> bool {
+        self.inner.is_near_limit()
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
             let inner = self.inner.tail(from, pool).await?;
-            Ok(Box::new(FilteredTail { inner, edge: self.edge.clone() }) as Box<dyn Tail>)
+            Ok(Box::new(FilteredTail { inner, filter: self.filter.clone() }) as Box<dyn Tail>)
         })
     }
 
-    fn concern(&self) -> Option<String> {
-        self.inner.concern()
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
     }
 }
 
 struct FilteredTail {
     inner: Box<dyn Tail>,
-    edge: Edge,
+    filter: StreamFilter,
 }
 
 impl Tail for FilteredTail {
@@ -152,7 +153,7 @@ impl Tail for FilteredTail {
         Box::pin(async {
             let mut batch = self.inner.next().await?;
             // Do not await after this point: a batch that was received would be lost if this future were dropped.
-            self.edge.filter_source(&mut batch, true)?;
+            self.filter.filter_source(&mut batch, true)?;
             Ok(batch)
         })
     }
@@ -164,7 +165,7 @@ impl Tail for FilteredTail {
 
 struct SourceStore {
     inner: Arc<dyn Store>,
-    edge: Edge,
+    filter: StreamFilter,
 }
 
 impl Store for SourceStore {
@@ -183,11 +184,11 @@ impl Store for SourceStore {
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async move {
             let ranges = self.inner.ranges(count).await?;
-            if !self.edge.0.image.has_rules {
+            if !self.filter.0.image.has_rules {
                 return Ok(ranges);
             }
             let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
-            let may_show = |key: &[u8]| !matches!(self.edge.filter().say(key), Say::Leave(_));
+            let may_show = |key: &[u8]| !matches!(self.filter.rules().verdict(key), Verdict::Leave(_));
             let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
                 return self.inner.ranges(1).await;
             };
@@ -208,13 +209,13 @@ impl Store for SourceStore {
             let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
             loop {
                 page = self.inner.scan(range, &at, page, fill).await?;
-                self.edge.filter_source(&mut page, false)?;
+                self.filter.filter_source(&mut page, false)?;
                 let behind = page.forget_left_out();
                 at = page.upto().clone();
                 if at == Position::End {
                     return Ok(page);
                 }
-                // The sink records where a page ends, so the end must not be the key of an item that was left out.
+                // The sink stores the key at which a page ends. That key must not reveal an item that was left out.
                 if !page.is_empty() {
                     page.end_with_last_change(behind);
                     return Ok(page);
@@ -227,7 +228,7 @@ impl Store for SourceStore {
 
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
         Box::pin(async move {
-            let (renaming, mut scratch) = (&self.edge.filter().renaming, Vec::new());
+            let (renaming, mut scratch) = (&self.filter.rules().renaming, Vec::new());
             let mut rows = if renaming.is_empty() {
                 self.inner.get(table, keys, batch).await?
             } else {
@@ -236,7 +237,7 @@ impl Store for SourceStore {
                 let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
                 self.inner.get(table, &keys, batch).await?
             };
-            self.edge.filter_source(&mut rows, false)?;
+            self.filter.filter_source(&mut rows, false)?;
             rows.forget_left_out();
             Ok(rows)
         })
@@ -249,15 +250,15 @@ impl Store for SourceStore {
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
         Box::pin(async {
             let frozen = self.inner.frozen().await?;
-            let edge = self.edge.clone();
-            Ok(frozen.map(|inner| Box::new(Self { inner: Arc::from(inner), edge }) as Box<dyn Store>))
+            let filter = self.filter.clone();
+            Ok(frozen.map(|inner| Box::new(Self { inner: Arc::from(inner), filter }) as Box<dyn Store>))
         })
     }
 }
 
 struct SinkStore {
     inner: Arc<dyn Store>,
-    edge: Edge,
+    filter: StreamFilter,
 }
 
 impl Store for SinkStore {
@@ -287,7 +288,7 @@ impl Store for SinkStore {
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut page = self.inner.scan(range, after, batch, fill_bytes).await?;
-            self.edge.filter_sink(&mut page)?;
+            self.filter.filter_sink(&mut page)?;
             page.forget_left_out();
             Ok(page)
         })
@@ -296,7 +297,7 @@ impl Store for SinkStore {
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut rows = self.inner.get(table, keys, batch).await?;
-            self.edge.filter_sink(&mut rows)?;
+            self.filter.filter_sink(&mut rows)?;
             rows.forget_left_out();
             Ok(rows)
         })
