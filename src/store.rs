@@ -44,8 +44,8 @@ pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Range {
-    /// Returns the name of the subrange between the keys `from` and `to`, for [`Store::range`]. Some stores include
-    /// `from` in the subrange, others `to`. Returns `None` unless this range spans all keys of a key-value layout.
+    /// Returns a name that [`Store::range`] accepts for the keys between `from` and `to`. Some stores include `from`,
+    /// others `to`. Only the full range of a key-value layout can be divided; any other range returns `None`.
     pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }

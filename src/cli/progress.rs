@@ -125,7 +125,7 @@ impl Line {
     }
 }
 
-/// Returns whether to log the reason for a state: after a minute, and then each time its duration has doubled. The
+/// Returns whether to log why the pipeline is still in its state: after 1 minute, then after 2, 4, 8 and so on. The
 /// interval grows because a process may stand by for months.
 fn is_due(lasted: Duration, last_logged: Option<Duration>) -> bool {
     lasted >= last_logged.map_or(Duration::from_secs(60), |last_logged| 2 * last_logged)

@@ -270,8 +270,8 @@ impl Guard {
         Ok(())
     }
 
-    /// Returns whether this stream has checked the destination before. If so, the guard knows every heartbeat that the
-    /// stream has copied.
+    /// Returns whether this stream has checked the destination for a running cluster before. If so, the guard knows
+    /// which of Teleport's heartbeats there are the stream's own copies.
     fn has_checked(&self) -> bool {
         let seen = self.seen();
         seen.before.is_some() || !seen.source.is_empty()
@@ -284,7 +284,7 @@ impl Guard {
         })
     }
 
-    /// Reads and records the source's current heartbeats.
+    /// Reads the heartbeats of Teleport's servers from the source, and records them.
     async fn ask_source(&self) -> Result<()> {
         let Some(source) = &self.source else { return Ok(()) };
         let range = OnceLock::new();

@@ -92,7 +92,7 @@ impl LeaseSchedule {
         instant(known.delivered) != instant(ends)
     }
 
-    /// Notes that the cluster did not answer for a lease from [`LeaseSchedule::take`].
+    /// Notes that the request about `lease` failed. [`LeaseSchedule::take`] had returned this lease.
     pub fn failed(&mut self, lease: i64, now: Instant) {
         if let Some(known) = self.leases.get(&lease) {
             self.set(lease, Lease { due: now + Duration::from_secs(1), ..*known });

@@ -186,7 +186,7 @@ async fn check_publication(
     let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
     if standby {
         let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
-        return Ok(Finding::error(what, format!("name the primary in `src`, or run on the primary: {by_hand}")));
+        return Ok(Finding::error(what, format!("point `src` at the primary, or run this on the primary: {by_hand}")));
     }
     let foreign = rights.iter().find(|r| !r.owned);
     let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.streams_all_changes(table));

@@ -300,7 +300,7 @@ async fn locked(client: &Client) -> Option<Error> {
            and l.database = (select oid from pg_database where datname = current_database())";
     let tables: String = client.query_one(sql, &[]).await.ok()?.try_get(0).ok()?;
     Some(Error::transient(format!(
-        "cannot read the table definitions: these tables are locked: {tables}; wait until the locks are released, or \
-         end these processes with pg_terminate_backend"
+        "cannot read the table definitions: other processes have locked {tables}; wait until they release the locks, \
+         or end them with pg_terminate_backend"
     )))
 }
