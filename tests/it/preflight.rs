@@ -174,7 +174,7 @@ fn check_names_what_each_backend_refuses() {
             refused("key", raw("followed", "other"), "but the source's is"),
             refused("layout", from(table(&service, "teleport", "other")), "to copy any other table, set `layout: raw`"),
             refused("newer", postgresql(&newer), "Teleport's tables there have version 3"),
-            refused("strange", postgresql(&strange), "it has no column value of the type"),
+            refused("strange", postgresql(&strange), "column value is missing or has another type"),
             refused("neighbour", from(within.yaml()), "belongs to stream holder"),
         ],
     );
