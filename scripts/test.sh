@@ -10,8 +10,8 @@ if [ "${DYNAMODB_LOCAL:-}" = off ]; then
   skip+=(--skip dynamodb::simulator::local --skip in_dynamodb_local)
 fi
 
-# Most tests wait for servers or timeouts most of the time, so six more than there are cores can run at once.
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 6))}"
+# Most tests wait for servers or timeouts most of the time, so four more than there are cores can run at once.
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 4))}"
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT

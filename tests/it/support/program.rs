@@ -202,12 +202,8 @@ impl Site {
     pub fn until(&self, what: &str, patience: Duration, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut status = Value::Null;
         let is_wanted = within(patience, || {
-            // The socket costs far less than a start of the program. The `status` command still has the last word.
-            if let Some(answer) = self.ask_control_socket().filter(|answer| !wanted(answer)) {
-                status = answer;
-                return false;
-            }
-            status = self.status();
+            // The `status` command prints the socket's answer, but a start of the program costs far more.
+            status = self.ask_control_socket().unwrap_or_else(|| self.status());
             wanted(&status)
         });
         assert!(is_wanted, "{what}: not within {patience:?}; {status}\n{}", self.log());
