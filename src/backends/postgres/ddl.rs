@@ -197,7 +197,8 @@ fn create_type(one: &UserType) -> String {
     unless(&format!("pg_catalog.to_regtype({}) is not null", literal(&name)), &create)
 }
 
-fn collate(collation: Option<&str>) -> String {
+/// Returns a `collate` clause with a leading space, or nothing if there is no collation.
+pub(super) fn collate(collation: Option<&str>) -> String {
     collation.map(|name| format!(" collate {name}")).unwrap_or_default()
 }
 

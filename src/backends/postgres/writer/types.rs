@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use super::destination::Destination;
 use super::session::Session;
 use crate::backends::postgres::conn::translate;
-use crate::backends::postgres::ddl::{literal, qualified, quote};
+use crate::backends::postgres::ddl::{collate, literal, qualified, quote};
 use crate::backends::postgres::shape::{Shape, UserTypeKind};
 use crate::error::{Error, Fault, Result};
 use crate::model::Changes;
@@ -107,8 +107,7 @@ fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<Stri
         ));
     }
     let add = |(field, kind, collation): &Field| {
-        let collation = collation.as_ref().map(|name| format!(" collate {name}")).unwrap_or_default();
-        format!("alter type {name} add attribute {} {kind}{collation}", quote(field))
+        format!("alter type {name} add attribute {} {kind}{}", quote(field), collate(collation.as_deref()))
     };
     Ok(fields[there.len()..].iter().map(add).collect())
 }

@@ -177,10 +177,8 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
 /// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
 fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     let name = ddl::quote(&column.name);
-    let mut out = format!("alter table {table} add column {name} {}", column.type_name);
-    if let Some(collation) = &column.collation {
-        out.push_str(&format!(" collate {collation}"));
-    }
+    let collation = ddl::collate(column.collation.as_deref());
+    let mut out = format!("alter table {table} add column {name} {}{collation}", column.type_name);
     if let Some(older) = older {
         out.push_str(&format!(" default {}", ddl::literal(older)));
         if column.not_null {
