@@ -203,7 +203,9 @@ impl Site {
         let mut status = Value::Null;
         let is_wanted = within(patience, || {
             // The `status` command prints the socket's answer, but a start of the program costs far more.
-            status = self.ask_control_socket().unwrap_or_else(|| self.status());
+            // A watched site always runs the command, because the search for leaked secrets must cover its output.
+            let answer = if self.watched { None } else { self.ask_control_socket() };
+            status = answer.unwrap_or_else(|| self.status());
             wanted(&status)
         });
         assert!(is_wanted, "{what}: not within {patience:?}; {status}\n{}", self.log());
