@@ -62,6 +62,8 @@ pub(crate) struct ClaimedLanes<'a> {
     newest: (u64, Duration),
     /// The pending request for the source's head, and when it was sent.
     head: Option<(Duration, Fut<'a, Checkpoint>)>,
+    /// The source's newest head, until the status shows that the frontier has reached it.
+    unreached_head: Option<Checkpoint>,
     /// Whether the source's stream is open.
     is_open: bool,
 }
@@ -157,6 +159,7 @@ impl<'a> ClaimedLanes<'a> {
             next_tick: pipeline.clock.now(),
             newest: (0, pipeline.clock.now()),
             head: None,
+            unreached_head: None,
             is_open: false,
         };
         Ok((claimed, checkpoints))
@@ -246,11 +249,18 @@ impl<'a> ClaimedLanes<'a> {
         }
     }
 
-    /// Requests the source's head and publishes the status, once a second.
+    /// Requests the source's head and publishes the status, once a second. Also publishes the status as soon as the
+    /// frontier has reached the newest head.
     pub(crate) fn tick(&mut self) {
         let pipeline = self.pipeline;
         let now = pipeline.clock.now();
         if now < self.next_tick {
+            // Do not wait for the next tick. By then a busy source has a newer head, and the copy would always seem
+            // to be catching up.
+            let frontier = self.dispatcher.frontier().checkpoint();
+            if self.unreached_head.take_if(|head| frontier.covers(head)).is_some() {
+                self.publish(now);
+            }
             return;
         }
         self.next_tick = now + TICK;
@@ -303,6 +313,7 @@ impl<'a> ClaimedLanes<'a> {
             report::answers_again(self.pipeline.settings.stream.as_str(), "source", away);
         }
         self.pipeline.status.lag().head(asked, now, head.clone());
+        self.unreached_head = Some(head.clone());
         self.pipeline.status.update(|status| {
             status.head = head;
             status.heads += 1;

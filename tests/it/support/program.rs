@@ -227,13 +227,10 @@ impl Site {
 
 /// Whether a pipeline's status says that its copy is consistent, and has passed the head with the number `head`.
 pub fn has_passed(status: &Value, head: u64) -> bool {
-    let later_heads = status["heads"].as_u64().and_then(|heads| heads.checked_sub(head));
-    // Other tests keep the heads of a shared server moving, so the lag is rarely zero. It is the age of the oldest head
-    // that the copy has not passed, and heads are a second apart.
-    let is_passed = |(lag, later): (f64, u64)| lag == 0.0 || lag + 2.0 < later as f64;
     status["consistent"] == true
         && status["state"] == "following"
-        && status["lag_seconds"].as_f64().zip(later_heads).is_some_and(is_passed)
+        && status["lag_seconds"] == 0.0
+        && status["heads"].as_u64() >= Some(head)
 }
 
 impl Finished {
