@@ -180,11 +180,10 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     // `age` requires this snapshot, so there is no alarm.
     assert_eq!(done.held, []);
     assert!(done.oldest <= whole[1].began && done.removed > 0);
-    assert_eq!(done.restorable, Some(7 * HOUR));
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
     // The size limit takes all but the newest snapshot.
     let done = writer.retain(&Retention { bytes: 0, ..ALL }, 20 * HOUR).unwrap();
-    assert_eq!((done.held.len(), done.restorable), (1, Some(17 * HOUR)));
+    assert_eq!(done.held.len(), 1);
     // Retention reports snapshots that the age requires and the size limit removes.
     assert_eq!(
         done.outrun.iter().map(|lost| &lost.by).collect::<Vec<_>>(),
@@ -192,7 +191,7 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     );
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[3..]);
     let done = writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Eviction::All }, 20 * HOUR).unwrap();
-    assert_eq!((done.outrun.len(), done.restorable), (1, None));
+    assert_eq!(done.outrun.len(), 1);
     assert!(snapshots(&disk(&faulty), &keys(None)).unwrap().is_empty());
 }
 

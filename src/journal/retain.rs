@@ -68,8 +68,6 @@ pub struct Retained {
     pub bytes: u64,
     /// The sequence of the oldest remaining frame.
     pub oldest: u64,
-    /// The earliest time that can still be restored: the end of the oldest remaining complete snapshot.
-    pub restorable: Option<Micros>,
     /// The readers and snapshots that still need segments beyond the limits. Callers should warn about them.
     pub held: Vec<Held>,
     /// The readers and snapshots that lost segments which they needed. Callers should report an error.
@@ -142,8 +140,6 @@ impl Writer {
         }
         done.bytes = left;
         done.oldest = segments(disk)?.first().copied().unwrap_or(self.durable() + 1);
-        let restorable = snapshots.iter().find(|snapshot| snapshot.ended != 0 && snapshot.began >= done.oldest);
-        done.restorable = restorable.map(|snapshot| snapshot.ended_at);
         Ok(done)
     }
 

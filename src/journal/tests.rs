@@ -210,17 +210,6 @@ fn waiting_threads_share_the_next_fsync() {
 }
 
 #[test]
-fn watchers_are_notified_when_data_is_durable() {
-    let faulty = Faulty::default();
-    let writer = open(&faulty, options(1 << 20, None));
-    let mut watch = writer.watch();
-    let sequence = writer.append(&one(0), 0).unwrap();
-    assert!(!watch.has_changed().unwrap());
-    writer.commit().unwrap();
-    assert_eq!(*watch.borrow_and_update(), sequence);
-}
-
-#[test]
 fn append_is_refused_when_too_much_is_waiting() {
     let faulty = Faulty::default();
     let writer = open(&faulty, Options { waiting_bytes: 2000, pack: Pack::Never, ..options(1 << 20, None) });

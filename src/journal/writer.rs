@@ -6,9 +6,8 @@
 //! continues the sequence numbers of the last one. The functions block: do not call them from an async task. They start
 //! no thread and read no clock.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-
-use tokio::sync::watch;
 
 use super::back::Back;
 use super::codec::Snapshot;
@@ -93,7 +92,7 @@ pub struct Writer(Arc<Shared>);
 struct Shared {
     front: Mutex<Front>,
     back: Mutex<Back>,
-    durable: watch::Sender<u64>,
+    durable: AtomicU64,
 }
 
 impl Writer {
@@ -107,7 +106,7 @@ impl Writer {
         let (found, state, salt) = recover(&disk, &options)?;
         let back = Back::new(disk, options.waiting_bytes);
         let shared = Shared {
-            durable: watch::Sender::new(found.last),
+            durable: AtomicU64::new(found.last),
             front: Mutex::new(Front::new(options, found.last, salt, state)),
             back: Mutex::new(back),
         };
@@ -116,12 +115,8 @@ impl Writer {
 
     /// Returns the sequence of the last frame that is safely on disk.
     pub fn durable(&self) -> u64 {
-        *self.0.durable.borrow()
-    }
-
-    /// Returns a receiver that gets each new value of [`Writer::durable`].
-    pub fn watch(&self) -> watch::Receiver<u64> {
-        self.0.durable.subscribe()
+        // ORDERING: Acquire, so that the caller also sees what `write` did before it stored the sequence.
+        self.0.durable.load(Ordering::Acquire)
     }
 
     /// Returns how many bytes are being written to the disk.
@@ -309,7 +304,8 @@ impl Writer {
         }
         if let Some(last) = written? {
             self.front().done(last);
-            self.0.durable.send_replace(last);
+            // ORDERING: Release, see `durable`.
+            self.0.durable.store(last, Ordering::Release);
         }
         Ok(())
     }

@@ -331,14 +331,13 @@ async fn the_binary_format_is_portable_except_for_object_ids() {
 }
 
 #[tokio::test]
-async fn sequences_are_read_and_set_at_the_destination() {
-    let (source, sink) = (pg::primary(), pg::secondary());
-    let (from, to) = (source.database("seq_from"), sink.database("seq_to"));
+async fn sequences_are_read_as_far_as_the_role_may() {
+    let source = pg::primary();
+    let from = source.database("seq_from");
     let tables = "create sequence shared increment -3;
          create table a (id bigserial primary key, i int generated always as identity, n int default nextval('shared'));
          create table b (id serial primary key)";
     source.psql(&from, tables);
-    sink.psql(&to, tables);
     source.psql(&from, "insert into a select from generate_series(1, 12)");
     let shapes = shapes(source, &from, &["*.*"]).await;
     let tables: Vec<u32> = shapes.iter().map(|shape| shape.oid).collect();
@@ -357,12 +356,6 @@ async fn sequences_are_read_and_set_at_the_destination() {
     assert_eq!(read, ["a_id_seq", "b_id_seq"]);
     assert_eq!(found.refused, ["\"public\".\"a_i_seq\"", "\"public\".\"shared\""]);
     source.psql(&from, &format!("drop owned by {role}; drop role {role}"));
-    let client = connect(sink, &to).await;
-    run_all(&client, &values.iter().map(|value| ddl::set_sequence(value, 10)).collect::<Vec<_>>()).await;
-    assert_eq!(
-        sink.psql(&to, "select nextval('a_id_seq'), nextval('a_i_seq'), nextval('shared'), nextval('b_id_seq')"),
-        "23|23|-67|1"
-    );
 }
 
 fn endpoint(server: &Pg, database: &str) -> Endpoint {

@@ -12,7 +12,6 @@
 
 use crate::error::{Error, Result};
 
-use super::catalog::SequenceValue;
 use super::shape::{Column, Identity, Sequence, Shape, UserType, UserTypeKind};
 
 pub(crate) use super::name::quoted as quote;
@@ -129,19 +128,6 @@ pub fn version_table(table: &str, version: u32) -> Vec<String> {
              {version})"
         ),
     ]
-}
-
-/// Returns the statement that sets a sequence to the source's `value` plus `ahead` increments, clamped to the
-/// sequence's bounds. The statement does nothing if the sequence does not exist.
-pub fn set_sequence(value: &SequenceValue, ahead: u32) -> String {
-    let ahead = if value.is_called { i64::from(ahead) } else { 0 };
-    let last = value.last_value.saturating_add(value.increment.saturating_mul(ahead)).clamp(value.min, value.max);
-    let name = literal(&qualified(&value.schema, &value.name));
-    format!(
-        "select pg_catalog.setval(c.oid::pg_catalog.regclass, {last}, {}) from pg_catalog.pg_class c \
-         where c.oid = pg_catalog.to_regclass({name}) and c.relkind = 'S'",
-        value.is_called
-    )
 }
 
 fn create_schema(schema: &str) -> String {
@@ -265,26 +251,5 @@ mod tests {
         let error = before_load(&shape).unwrap_err();
         assert_eq!(error.fault(), crate::error::Fault::Config);
         assert!(error.to_string().contains("public.floats"), "{error}");
-    }
-
-    #[test]
-    fn sequence_is_set_ahead_within_its_bounds() {
-        let value = |last_value, increment, is_called| SequenceValue {
-            schema: "s".into(),
-            name: "q".into(),
-            increment,
-            min: -100,
-            max: 100,
-            last_value,
-            is_called,
-        };
-        for (value, expected) in [
-            (value(5, 2, true), "15, true"),
-            (value(5, -2, true), "-5, true"),
-            (value(99, 2, true), "100, true"),
-            (value(1, 2, false), "1, false"),
-        ] {
-            assert!(set_sequence(&value, 5).contains(expected), "{}", set_sequence(&value, 5));
-        }
     }
 }
