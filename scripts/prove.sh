@@ -73,6 +73,17 @@ kafka_rates() { tests kafka::rates; }
 kafka_partitions() { cargo test --locked --release --test it -- kafka::faults::more_partitions --nocapture; }
 secrets() { scripts/secrets.sh; }
 
+# Builds the commit UPGRADE_FROM without optimisation, which takes half of the time. The default is the last commit
+# before the backends and the engine were restructured.
+upgrade() {
+  local from=${UPGRADE_FROM:-e14622c}
+  local old="$logs/old-$from"
+  mkdir -p "$old" && git archive "$from" | tar -x -C "$old" &&
+    cargo build --locked --bin driftless --manifest-path "$old/Cargo.toml" --target-dir "$old/target" \
+      --config 'profile.dev.package."*".opt-level=0' &&
+    DRIFTLESS_OLD=$(realpath "$old/target/debug/driftless") tests upgrade::
+}
+
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
 prove 3.1 fresh-clone fresh_clone
 prove 3.2 routes routes
@@ -84,6 +95,7 @@ prove 3.7 engine-and-delay own
 prove 3.8 secrets secrets
 prove 3.9 standby standby
 prove 3.10 later-tables later
+prove 3.11 upgrade upgrade
 prove 4.1 journal-rate own_journal
 prove 4.2 fanout fanout
 prove 4.3 damage damage
