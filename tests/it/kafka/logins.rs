@@ -1,7 +1,19 @@
 //! TLS and SASL.
 
 use crate::support::kafka::{self, PASSWORD, name, site};
+use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, assert_same, items, now_us};
+use crate::support::until::until;
+
+/// Runs `clone`, and repeats it after a timeout. On a busy machine, a broker's first logins can take longer than the
+/// five seconds that driftless waits.
+fn clone(site: &Site) {
+    until("the broker answers in time", || {
+        let finished = site.run("clone", &[]);
+        assert!(finished.code == Some(0) || finished.stderr.contains("Kafka does not answer"), "{}", finished.stderr);
+        finished.code == Some(0)
+    });
+}
 
 #[test]
 fn every_login_works_and_a_wrong_one_is_named() {
@@ -31,8 +43,8 @@ fn every_login_works_and_a_wrong_one_is_named() {
             scope.spawn(move || {
                 let topic = name("login");
                 let (side, sink) = (side(&topic, port, "ca.crt", &login), SqliteDb::at(folder.join(&topic)));
-                site("into", &source.yaml(), &side, "").done("clone", &[]);
-                site("from", &side, &sink.yaml(), "").done("clone", &[]);
+                clone(&site("into", &source.yaml(), &side, ""));
+                clone(&site("from", &side, &sink.yaml(), ""));
                 assert_same(&source.dump(now_us()), &sink.dump(now_us()));
             });
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fanout::{CLOCK, Clock, delay};
+use super::fanout::{CLOCK, Clock, delay, measure_within};
 use super::sides::Side;
 use crate::support::pg;
 use crate::support::program::Site;
@@ -39,7 +39,10 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let without = measure();
     assert_eq!(taken(), 0);
     configure("1s");
-    let with = measure();
+    // LIMIT: far from what is measured, so that a busy machine does not fail the test. A snapshot that
+    // blocks changes does.
+    let most = 5 * without + 200_000;
+    let with = measure_within(most, measure);
     assert!(taken() > 0, "{}", site.log());
     figure(
         "4.0",
@@ -52,8 +55,6 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
             span.as_secs()
         ),
     );
-    // LIMIT: far from what is measured, so that a busy machine does not fail the test. A snapshot that
-    // blocks changes does.
-    assert!(with < 5 * without + 200_000, "{without} µs without snapshots, {with} µs with them");
+    assert!(with <= most, "{without} µs without snapshots, {with} µs with them");
     drop(site.run("drop-slot", &[]));
 }

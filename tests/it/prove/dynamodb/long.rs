@@ -3,9 +3,9 @@
 //! checkpoint must stay small.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::seeds::ledger;
 use crate::support::program::Site;
@@ -15,10 +15,15 @@ use crate::support::teleport::SqliteDb;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
+/// Waits until the program has read every open shard to its current end, and returns the status. Virtual time must not
+/// advance by a day without this wait: the program would rightly report a gap.
+fn until_stream_is_read(site: &Site) -> Value {
+    let fresh = site.fresh_head();
+    site.until("the program has read the stream", PATIENCE, |status| status["heads"].as_u64() >= Some(fresh))
+}
+
 #[test]
 fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
-    // A read limit spreads the copy over a minute of real time. Virtual time advances in steps, and each step waits
-    // until the stream was read. Otherwise a busy machine could be late by days of virtual time.
     let options = json!({"seed": 11, "shards": 2, "rotate_every_seconds": 14_400, "split_permille": 100,
         "get_records_per_second": 0, "describe_stream_per_second": 0});
     let source = Simulated::start(&options, 1);
@@ -28,47 +33,36 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     }
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let limit = items / 80;
-    let src = source.source("50ms").replace(" }", &format!(", read_limit: {limit} }}"));
-    let yaml = format!("src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n", sink.yaml());
-    let site = Site::new("thirty-hours", &yaml);
-    let now = || source.world()["now_milliseconds"].as_u64().unwrap();
+    let yaml = |read_limit: u32| {
+        let src = source.source("50ms").replace(" }", &format!(", read_limit: {read_limit} }}"));
+        format!("src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n", sink.yaml())
+    };
+    // This limit keeps the copy from ending, however long the steps below take.
+    let site = Site::new("thirty-hours", &yaml(1));
     let running = site.start("run", &[]);
     site.until("the copy is running", PATIENCE, |status| {
         status["state"] == "snapshot" && status["rows"].as_u64() > Some(0)
     });
-    let pinned = now();
-    // Items are updated and deleted all the time, both those that the copy has passed and those that it
-    // has not reached.
-    let mut count = 0u64;
-    let begun = Instant::now();
-    let mut copied = 0;
-    loop {
-        for at in 0..100u64 {
+    // Each step updates and deletes items, both those that the copy has passed and those that it has not reached.
+    let (hours, mut count) = (pick(32, 72), 0u64);
+    for _ in 0..hours / 8 {
+        for at in 0..200 {
             count += 1;
-            let key = format!("/nodes/{:06}", (count * 7919 + at) % items as u64);
+            let key = format!("/nodes/{:06}", (count * 7919 + at) % items);
             match count % 9 {
                 0 => source.delete(&key),
                 _ => source.put(&key, count.to_string().as_bytes(), None),
             }
         }
-        // A step takes ten seconds on a busy machine, so the copy may last only seven of them.
         source.service.advance(8 * 3600);
-        // A head that is requested after the step contains every shard that is open then.
-        let fresh = site.fresh_head();
-        let status =
-            site.until("the program has read the stream", PATIENCE, |status| status["heads"].as_u64() >= Some(fresh));
-        if copied == 0 && status["state"] != "snapshot" {
-            copied = now();
-        }
-        if status["consistent"] == true {
-            break;
-        }
-        assert!(begun.elapsed() < PATIENCE, "the copy does not end");
+        let status = until_stream_is_read(&site);
+        assert!(status["state"] == "snapshot" && status["gaps"] == 0, "{status}\n{}", site.log());
     }
-    let hours = (copied - pinned) as f64 / 3_600_000.0;
-    assert!(hours > 30.0, "the copy took {hours:.1} virtual hours");
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+    site.configure(&yaml(100_000));
+    let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
+    assert_eq!(site.log().matches("recorded the source's position").count(), 1, "the copy began again");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     let from: BTreeMap<String, String> = source.items().into_iter().map(|(key, value)| (key, text(value))).collect();
     let all = sink.query("select key || ' ' || cast(value as text) from kv");
@@ -81,7 +75,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     figure(
         "6.3",
         "dynamodb-long",
-        format!("a copy of {hours:.0} virtual hours, {count} changes meanwhile, {} items", from.len()),
+        format!("a copy of {hours} virtual hours, {count} changes meanwhile, {} items", from.len()),
     );
 }
 
@@ -101,13 +95,15 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
     let (days, at) = (pick(4, 70), pick([2, 4], [7, 70]));
     let mut sizes = Vec::new();
     for day in 1..=days {
-        // A virtual day in a few steps. No step leaves a shard unread for a day.
-        for hour in [4, 4, 4, 4, 4, 4] {
-            source.service.advance(hour * 3600);
+        for hour in [4, 8, 12, 16, 20, 24] {
+            source.service.advance(4 * 3600);
             source.put(&format!("/nodes/{day}"), format!("{day}-{hour}").as_bytes(), None);
             let told = source.open_shards();
             let follows = || ledger(&sink).iter().filter(|shard| told.contains(shard)).count() == told.len();
             site.wait(&format!("day {day}: the checkpoint has all open shards"), PATIENCE, follows);
+            if hour % 12 == 0 {
+                until_stream_is_read(&site);
+            }
         }
         if day % 5 == 2 {
             running.kill();
@@ -118,7 +114,7 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
             sizes.push((ledger(&sink).len(), sink.query("select count(*) from driftless_checkpoint")));
         }
     }
-    assert_eq!(site.status()["gaps"], 0);
+    assert_eq!(site.status()["gaps"], 0, "{}", site.log());
     running.stop(PATIENCE);
     assert!(sizes[1].0 <= sizes[0].0 * 3 / 2, "{sizes:?}");
     let ended = source.world()["streams"][0]["shards"].as_array().unwrap().len();

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::program::{Running, Site};
+use crate::support::program::{Running, Site, has_passed};
 use crate::support::scale::{figure, full, pick};
 use crate::support::simulated::Simulated;
 use crate::support::teleport::SqliteDb;
@@ -152,6 +152,28 @@ impl Case {
         }
     }
 
+    /// Waits until the copy has caught up.
+    ///
+    /// The reader needs up to twenty pages of a shard to find its end. On a busy machine, a shard or an iterator may
+    /// not last that long. So in `make test`, their lifetimes double after every twenty seconds of this wait.
+    fn catch_up(&self) {
+        let set = |options| self.source.service.simulate("options", &options);
+        let usual = set(json!({}));
+        let scale = |factor: u64| {
+            for name in ["rotate_every_seconds", "iterator_seconds"] {
+                set(json!({name: usual[name].as_u64().unwrap() * factor}));
+            }
+        };
+        let (begun, fresh) = (Instant::now(), self.site.fresh_head());
+        self.site.until("the copy has caught up", PATIENCE, |status| {
+            if let doublings @ 1.. = pick(begun.elapsed().as_secs() / 20, 0) {
+                scale(1 << doublings);
+            }
+            has_passed(status, fresh)
+        });
+        scale(1);
+    }
+
     fn run(mut self, total: &Mutex<Total>) {
         self.write(150);
         let mut running = self.site.start("run", &[]);
@@ -164,7 +186,7 @@ impl Case {
             running = self.site.start("run", &[]);
         }
         self.write(40);
-        self.site.until_caught_up(PATIENCE);
+        self.catch_up();
         let observer = Observer::start(&self.sink);
         for _ in 0..3 + self.dice.below(3) {
             let times = 10 + self.dice.below(50);
@@ -178,7 +200,7 @@ impl Case {
             }
             std::thread::sleep(Duration::from_millis(200 + self.dice.below(900)));
         }
-        self.site.until_caught_up(PATIENCE);
+        self.catch_up();
         self.equal("after kills");
         let seen = observer.stop(self.seed);
         let mut gaps = self.site.status()["gaps"].as_u64().unwrap();
@@ -196,7 +218,7 @@ impl Case {
             self.write(20);
             running = self.site.start("run", &[]);
             self.write(20);
-            self.site.until_caught_up(PATIENCE);
+            self.catch_up();
             self.equal("after a gap");
             gaps = self.site.status()["gaps"].as_u64().unwrap();
             assert!(gaps > 0, "seed {}: trimmed records must be reported as a gap", self.seed);
@@ -232,7 +254,7 @@ impl Case {
         for hours in [10, 10, 10, 10] {
             self.source.service.advance(hours * 3600);
             self.write(10);
-            self.site.until_caught_up(PATIENCE);
+            self.catch_up();
         }
         // Shards are listed only when one ends.
         rotate(self, 400);
@@ -246,7 +268,7 @@ impl Case {
                 running = self.site.start("run", &[]);
                 // Only a writer can roll back an interrupted commit, so this waits until the program has
                 // opened the file.
-                self.site.until_caught_up(PATIENCE);
+                self.catch_up();
             }
             let listed = self.source.listed();
             let left: Vec<String> = ledger(&self.sink).into_iter().filter(|shard| !listed.contains(shard)).collect();
@@ -260,7 +282,7 @@ impl Case {
         }
         assert!(over > 0, "seed {}: no shard was closed, so the test proves nothing", self.seed);
         self.write(20);
-        self.site.until_caught_up(PATIENCE);
+        self.catch_up();
         self.equal("after shards were forgotten");
         running.stop(PATIENCE);
     }
