@@ -78,9 +78,11 @@ secrets() { scripts/secrets.sh; }
 upgrade() {
   local from=${UPGRADE_FROM:-e14622c}
   local old="$logs/old-$from"
-  mkdir -p "$old" && git archive "$from" | tar -x -C "$old" &&
-    cargo build --locked --bin driftless --manifest-path "$old/Cargo.toml" --target-dir "$old/target" \
-      --config 'profile.dev.package."*".opt-level=0' &&
+  mkdir -p "$old" && git archive "$from" | tar -x -C "$old" || return
+  # Without a workspace of its own, the old package would belong to ours.
+  grep -qxF '[workspace]' "$old/Cargo.toml" || echo '[workspace]' >>"$old/Cargo.toml"
+  cargo build --locked --bin driftless --manifest-path "$old/Cargo.toml" --target-dir "$old/target" \
+    --config 'profile.dev.package."*".opt-level=0' &&
     DRIFTLESS_OLD=$(realpath "$old/target/debug/driftless") tests upgrade::
 }
 
