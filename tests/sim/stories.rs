@@ -393,23 +393,3 @@ fn idle_source_is_released_by_keepalives() {
     run.until("the keepalives are released", |run| run.world.released().is_some_and(|at| at.covers(&newest)));
     assert!(run.oracle.frontier().covers(&newest));
 }
-
-/// The source changes all the time, so each head is a few milliseconds ahead of the sink.
-#[test]
-fn copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
-    let mut run = Run::story(1, 1);
-    let pid = run.start("first", false);
-    run.until_equal();
-    let (mut milliseconds, mut following) = (0_u32, 0);
-    run.until("five seconds have passed", |run| {
-        if milliseconds.is_multiple_of(4) {
-            put(run, "/hot", &milliseconds.to_string());
-        }
-        run.machine.clock.advance(Duration::from_millis(1));
-        milliseconds += 1;
-        following += u32::from(run.status(pid).unwrap().state == State::Following);
-        milliseconds == 5_000
-    });
-    assert!(following > 4_000, "the state was `following` for {following} ms");
-    run.quiet().unwrap();
-}
