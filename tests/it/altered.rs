@@ -285,11 +285,14 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     // `create index concurrently` takes the same lock, perhaps for hours.
     let mut builder = source.psql();
     builder.args(["-c", "begin; lock table t in share update exclusive mode", "-c", "select pg_sleep(60)"]);
-    source.run("alter table t drop constraint t_pkey; insert into t values (2, 'b')");
+    source.run("alter table t drop constraint t_pkey");
     let mut builder = builder.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let sleeping = "from pg_stat_activity where query = 'select pg_sleep(60)' and datname = current_database()";
+    site.wait("the table is locked", PATIENCE, || source.run(&format!("select count(*) {sleeping}")) == "1");
+    // This change makes the stream wait for the lock, too.
+    source.run("insert into t values (2, 'b')");
     site.wait("the source accepts updates again", PATIENCE / 3, || update().is_ok());
-    let end = "select pg_terminate_backend(pid) from pg_stat_activity where query = 'select pg_sleep(60)' and datname = current_database()";
-    source.run(end);
+    source.run(&format!("select pg_terminate_backend(pid) {sleeping}"));
     builder.wait().unwrap();
     let told = |status: &serde_json::Value| status["reason"].as_str().is_some_and(|why| why.contains("public.t"));
     site.until("the status names the table that has no key", PATIENCE, told);

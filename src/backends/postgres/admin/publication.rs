@@ -274,13 +274,12 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
     )))
 }
 
-/// Runs the statements `sql` in one transaction, with a short lock timeout.
+/// Runs the statements `sql` in one transaction, with a short lock timeout. Cancel-safe.
+///
+/// The statements of one query form an implicit transaction, which the server itself rolls back after an error. With
+/// `begin`, a caller that stops waiting would leave the session in a failed transaction.
 async fn alter(client: &Client, sql: &str) -> Result<(), tokio_postgres::Error> {
-    let done = client.batch_execute(&format!("begin; set local lock_timeout = '2s'; {sql}; commit")).await;
-    if done.is_err() {
-        client.batch_execute("rollback").await?;
-    }
-    done
+    client.batch_execute(&format!("set local lock_timeout = '2s'; {sql}")).await
 }
 
 /// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
