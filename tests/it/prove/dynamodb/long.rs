@@ -33,16 +33,19 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     }
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let yaml = |read_limit: u32| {
+    let site = Site::new("thirty-hours", "");
+    let start = |read_limit: u32| {
         let src = source.source("50ms").replace(" }", &format!(", read_limit: {read_limit} }}"));
-        format!("src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n", sink.yaml())
+        site.configure(&format!("src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n", sink.yaml()));
+        site.start("run", &[])
     };
-    // This limit keeps the copy from ending, however long the steps below take.
-    let site = Site::new("thirty-hours", &yaml(1));
-    let running = site.start("run", &[]);
+    let running = start(40);
     site.until("the copy is running", PATIENCE, |status| {
         status["state"] == "snapshot" && status["rows"].as_u64() > Some(0)
     });
+    running.kill();
+    // This limit keeps the copy from ending, however long the steps below take.
+    let running = start(1);
     // Each step updates and deletes items, both those that the copy has passed and those that it has not reached.
     let (hours, mut count) = (pick(32, 72), 0u64);
     for _ in 0..hours / 8 {
@@ -59,8 +62,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
         assert!(status["state"] == "snapshot" && status["gaps"] == 0, "{status}\n{}", site.log());
     }
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
-    site.configure(&yaml(100_000));
-    let running = site.start("run", &[]);
+    let running = start(100_000);
     site.until_caught_up(PATIENCE);
     assert_eq!(site.log().matches("recorded the source's position").count(), 1, "the copy began again");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
