@@ -1,8 +1,10 @@
 //! Teleport's own `clone.yaml`, unchanged, with `clone` and with `run`, on every route.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::sides::Side;
+use super::sides::{Side, Writer};
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
@@ -152,4 +154,21 @@ fn change(source: &Side) {
     source.set("/gone/and/back", "first");
     source.unset("/gone/and/back");
     source.set("/gone/and/back", "second");
+}
+
+/// Each head of a busy source is some milliseconds ahead of the copy when it arrives.
+#[test]
+fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Side::pg(pg::own("busy", &[]), "busy", Some(&items(10)));
+    let site = Site::new("busy", &published(&source, &Side::sqlite(folder.path(), None)));
+    let _program = site.start("run", &[]);
+    let _writer = Writer::start(&source, Duration::from_millis(2));
+    site.until("the writer's changes arrive", PATIENCE, |status| status["changes"].as_u64() > Some(100));
+    let followed = RefCell::new(BTreeSet::new());
+    site.until("the state is `following` after four heads in a row", PATIENCE / 5, |status| {
+        let (head, mut followed) = (status["heads"].as_u64().unwrap(), followed.borrow_mut());
+        followed.extend((status["state"] == "following").then_some(head));
+        followed.range(head.saturating_sub(3)..).count() == 4
+    });
 }
