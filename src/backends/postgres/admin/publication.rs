@@ -219,7 +219,7 @@ pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Resu
     if keyless.is_empty() {
         return Ok(());
     }
-    let (publication, mut done) = (quoted(name), alter(client, &removal_statement(name, &keyless)).await);
+    let (publication, mut done) = (quoted(name), alter(client, "2s", &removal_statement(name, &keyless)).await);
     if done.as_ref().is_err_and(|error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
         // Another session has locked a table, perhaps for hours to build an index. A new publication without these
         // tables needs no lock on them.
@@ -228,7 +228,8 @@ pub async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Resu
         let others = if others.is_empty() { others } else { format!("for table {others}") };
         let anew =
             format!("drop publication {publication}; create publication {publication} {others} with ({OPTIONS})");
-        done = alter(client, &anew).await;
+        // The stream and the watch both call this function. Wait longer than the other one can hold the publication.
+        done = alter(client, "5s", &anew).await;
     }
     let ignored = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];
     match done {
@@ -274,12 +275,12 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
     )))
 }
 
-/// Runs the statements `sql` in one transaction, with a short lock timeout. Cancel-safe.
+/// Runs the statements `sql` in one transaction. Cancel-safe.
 ///
 /// The statements of one query form an implicit transaction, which the server itself rolls back after an error. With
 /// `begin`, a caller that stops waiting would leave the session in a failed transaction.
-async fn alter(client: &Client, sql: &str) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute(&format!("set local lock_timeout = '2s'; {sql}")).await
+async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tokio_postgres::Error> {
+    client.batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}")).await
 }
 
 /// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
