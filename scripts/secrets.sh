@@ -50,7 +50,8 @@ if [ -z "$kept" ]; then
   mkdir "$kept"
   chmod 1777 "$kept"
   unset DRIFTLESS_PROVE
-  if ! DRIFTLESS_KEEP_LOGS="$kept" cargo test --locked --no-fail-fast; then
+  # The proof of the upgrade needs an earlier program, which only `make prove` builds.
+  if ! DRIFTLESS_KEEP_LOGS="$kept" cargo test --locked --no-fail-fast -- --skip prove::upgrade::; then
     trap - EXIT
     echo "a test has failed, so that what follows it was not run; the logs are in $kept" >&2
     exit 1
