@@ -57,7 +57,7 @@ impl Clock {
 }
 
 /// The 99th percentile of the delay from a write of the clock until a sink shows it, in microseconds. Measures for
-/// `span`. On a busy machine it measures longer, until it has seen fifty changes.
+/// `span`. In `make test` it measures longer if needed, until it has seen more than fifty changes.
 pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
     let mut client = sink.client();
     let mut input = client.stdin.take().unwrap();
@@ -76,7 +76,8 @@ pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
     // The first value does not count: it may have arrived long ago.
     let (begun, mut last, mut delays) = (Instant::now(), read(), Vec::new());
     while begun.elapsed() < span || delays.len() <= 50 {
-        assert!(begun.elapsed() < span + PATIENCE, "only {} changes of the clock were seen", delays.len());
+        let is_late = begun.elapsed() >= span + pick(PATIENCE, Duration::ZERO);
+        assert!(!is_late || delays.len() > 50, "only {} changes of the clock were seen", delays.len());
         let shown = read();
         if shown != last {
             delays.push(now_us() - shown);

@@ -55,6 +55,6 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
             span.as_secs()
         ),
     );
-    assert!(with <= most, "{without} µs without snapshots, {with} µs with them");
+    assert!(with < most, "{without} µs without snapshots, {with} µs with them");
     drop(site.run("drop-slot", &[]));
 }
