@@ -1,15 +1,18 @@
 //! Connections to a real PostgreSQL server: every `sslmode`, every login method, several hosts, the environment.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use driftless::backends::postgres::conn::ConnInfo;
-use driftless::backends::postgres::{AuthMode, Endpoint, Session};
+use driftless::backends::postgres::{AuthMode, Endpoint, Options, Session};
 use driftless::error::{Error, Fault};
 
+use crate::support::etcd::Proxy;
 use crate::support::pg::{self, Pg};
 use crate::support::{gone, port};
 
@@ -372,6 +375,39 @@ async fn target_session_attrs_picks_the_server() {
     let error =
         endpoint(&format!("{hosts} {base} target_session_attrs=standby")).session(&Session::ADMIN).await.unwrap_err();
     assert!(error.to_string().contains("target_session_attrs"), "{error}");
+}
+
+/// Each proxy goes silent after another number of bytes: during the login, during the question for the role, or never.
+#[tokio::test(flavor = "multi_thread")]
+async fn connect_timeout_covers_the_question_for_the_servers_role() {
+    let attempts = (1..=20).map(|hundreds| async move {
+        let proxy = Proxy::to(pg::primary().port);
+        proxy.silent_after(100 * hundreds);
+        let login = format!("user=postgres password={} sslmode=disable connect_timeout=3", pg::PASSWORD);
+        let endpoint = endpoint(&format!("host=127.0.0.1 port={} {login} target_session_attrs=primary", proxy.port));
+        let attempt = tokio::time::timeout(Duration::from_secs(60), endpoint.plain()).await;
+        let connected = attempt.unwrap_or_else(|_| panic!("no timeout after {hundreds}00 bytes")).is_ok();
+        (connected, proxy.is_silent())
+    });
+    let outcomes = futures_util::future::join_all(attempts).await;
+    assert_eq!(outcomes[0], (false, true));
+    assert!(!outcomes[19].1, "a login needs more bytes than this test tries");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotated_password_is_read_from_its_file() {
+    let (server, folder) = (pg::primary(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("password");
+    std::fs::write(&file, "planted-old").unwrap();
+    let url = server.url("postgres").replace(pg::PASSWORD, &format!("${{file:{}}}", file.display()));
+    let yaml = format!("src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}");
+    let config = driftless::config::parse("clone.yaml", &yaml, &driftless::yaml::Process).unwrap();
+    let options: &Options = (&*config.pipelines[0].dst as &dyn Any).downcast_ref().unwrap();
+    let endpoint = Endpoint::new(options).unwrap();
+    assert_eq!(connect(&endpoint).await.unwrap_err().fault(), Fault::Refused);
+    std::fs::write(&file, pg::PASSWORD).unwrap();
+    connect(&endpoint).await.unwrap();
+    connect(&endpoint.to_database("postgres")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

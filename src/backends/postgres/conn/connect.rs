@@ -70,8 +70,8 @@ impl Endpoint {
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
         let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
-        let application_name = self.0.application_name.clone();
-        Self(Arc::new(Inner { info, auth: self.0.auth, application_name, configured: None, spare: Spare::default() }))
+        let (application_name, configured) = (self.0.application_name.clone(), self.0.configured.clone());
+        Self(Arc::new(Inner { info, auth: self.0.auth, application_name, configured, spare: Spare::default() }))
     }
 
     /// Returns the parsed connection string.
@@ -161,14 +161,9 @@ impl Endpoint {
         let mut last = dial::unreachable(target, "its host name resolves to no address");
         for address in found {
             for encryption in dial::encryption_modes(self.0.info.tls.mode, &target.host) {
-                let attempt = self.try_address(login, target, address, (*encryption, tls));
+                let attempt = self.try_address(login, (target, wanted_kind), address, (*encryption, tls));
                 last = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
-                    Ok(conn) if self.0.info.session == TargetSession::Any => return Ok(conn),
-                    Ok(mut conn) => match login.role(&mut conn).await {
-                        Ok(role) if matches_kind(role, wanted_kind) => return Ok(conn),
-                        Ok(role) => Failure::Unreachable(wrong_kind(target, role)),
-                        Err(error) => Failure::Unreachable(error),
-                    },
+                    Ok(conn) => return Ok(conn),
                     Err(failure) => failure,
                 };
                 match last {
@@ -188,7 +183,7 @@ impl Endpoint {
     async fn try_address<L: Login>(
         &self,
         login: &L,
-        target: &Target,
+        (target, wanted_kind): (&Target, TargetSession),
         address: Option<std::net::SocketAddr>,
         (encryption, tls): (Encryption, Option<&TlsSetup>),
     ) -> Result<L::Conn, Failure> {
@@ -196,7 +191,14 @@ impl Endpoint {
         let stream = dial::open(target, address, encryption, tls, (&info.tcp, info.tls.direct)).await?;
         let password = self.password(target, &stream).await.map_err(Failure::Final)?;
         let credentials = Credentials { info, application_name: &self.0.application_name, password: password.as_ref() };
-        login.login(stream, &credentials, target).await
+        let mut conn = login.login(stream, &credentials, target).await?;
+        if info.session != TargetSession::Any {
+            let role = login.role(&mut conn).await.map_err(Failure::Unreachable)?;
+            if !matches_kind(role, wanted_kind) {
+                return Err(Failure::Unreachable(wrong_kind(target, role)));
+            }
+        }
+        Ok(conn)
     }
 
     async fn password(&self, target: &Target, stream: &Stream) -> Result<Option<Secret>> {
