@@ -1,6 +1,5 @@
 //! Teleport's own `clone.yaml`, unchanged, with `clone` and with `run`, on every route.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -165,9 +164,9 @@ fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let _program = site.start("run", &[]);
     let _writer = Writer::start(&source, Duration::from_millis(2));
     site.until("the writer's changes arrive", PATIENCE, |status| status["changes"].as_u64() > Some(100));
-    let followed = RefCell::new(BTreeSet::new());
+    let mut followed = BTreeSet::new();
     site.until("the state is `following` after four heads in a row", PATIENCE / 5, |status| {
-        let (head, mut followed) = (status["heads"].as_u64().unwrap(), followed.borrow_mut());
+        let head = status["heads"].as_u64().unwrap();
         followed.extend((status["state"] == "following").then_some(head));
         followed.range(head.saturating_sub(3)..).count() == 4
     });

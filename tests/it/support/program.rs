@@ -199,7 +199,7 @@ impl Site {
     }
 
     /// Waits until the status of the first pipeline is as wanted, and returns it. On a timeout it fails with `what`.
-    pub fn until(&self, what: &str, patience: Duration, wanted: impl Fn(&Value) -> bool) -> Value {
+    pub fn until(&self, what: &str, patience: Duration, mut wanted: impl FnMut(&Value) -> bool) -> Value {
         let mut status = Value::Null;
         let is_wanted = within(patience, || {
             // The `status` command prints the socket's answer, but a start of the program costs far more.

@@ -164,9 +164,10 @@ impl Case {
                 set(json!({name: usual[name].as_u64().unwrap() * factor}));
             }
         };
-        let (begun, fresh) = (Instant::now(), self.site.fresh_head());
+        let (begun, fresh, mut doublings) = (Instant::now(), self.site.fresh_head(), 0);
         self.site.until("the copy has caught up", PATIENCE, |status| {
-            if let doublings @ 1.. = pick(begun.elapsed().as_secs() / 20, 0) {
+            if doublings < pick(begun.elapsed().as_secs() / 20, 0) {
+                doublings += 1;
                 scale(1 << doublings);
             }
             has_passed(status, fresh)
