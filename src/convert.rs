@@ -41,7 +41,7 @@ pub enum LeftOut {
     Malformed,
 }
 
-/// A sink's size limit for one item, in bytes. The limit is unknown at first. All clones share one limit.
+/// A sink's size limit for one item, in bytes. The limit is unknown at first. Clones of this value share the limit.
 #[derive(Clone, Debug)]
 pub struct Largest(Arc<AtomicUsize>);
 
@@ -85,8 +85,8 @@ pub trait Converter: Send + Sync {
     /// clears. `now` decides whether the item has expired.
     fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict>;
 
-    /// Completes `patch` with the parts that it omits, taken from `older`, an earlier image of the row in the source's
-    /// encoding. Appends the result to `out`. Returns true if the result is a whole body, which makes the patch a put.
+    /// Completes `patch` from `older`, which is an earlier version of the same row in the source's encoding. Appends
+    /// the result to `out`. Returns true if the result is a whole body, so that the patch becomes a put.
     fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool>;
 
     /// Returns whether a source row and a sink row of one key have equal values and expiries. Compares expiries in the

@@ -3,8 +3,8 @@
 //! Each backend translates the errors of its driver once, at its edge. `engine::retry` decides how to react; most
 //! other code passes errors on with `?`.
 //!
-//! A message has the form `cannot <attempt>: <what is wrong>; <what to do>`. An attempt is a bare verb with its object,
-//! such as `read clone.yaml`. It names stream, lane, partition and position where they help. A message never holds a
+//! A message has the form `cannot <attempt>: <what is wrong>; <what to do>`. The attempt is a verb with its object,
+//! such as `read clone.yaml`. Name the stream, lane, partition and position where that helps. A message never holds a
 //! key's value, a password or a connection string.
 
 use std::fmt;
@@ -35,8 +35,8 @@ pub enum Fault {
     Transient,
     /// Like [`Fault::Transient`], but the other side asked to wait this long before a retry.
     Throttled(Duration),
-    /// The sink has lost uncommitted changes of a lane, for example with an open transaction, or it needs smaller
-    /// commits: start again from the checkpoint.
+    /// The sink has lost changes that a lane sent, or needs smaller commits: start again from the checkpoint. For
+    /// example, the connection broke during an open transaction, or a failover lost commits.
     StageLost,
     /// Another process has claimed the stream: stop at once, exit code 3.
     Fenced,
@@ -68,7 +68,7 @@ impl Fault {
         matches!(self, Self::Transient | Self::Throttled(_))
     }
 
-    /// Returns whether the error may go away without a change of the configuration, if the stream has worked before.
+    /// Returns whether a stream that has worked before should retry: the error is transient, or is [`Fault::Refused`].
     pub fn is_recoverable(self) -> bool {
         self.is_transient() || self == Self::Refused
     }

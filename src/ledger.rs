@@ -14,7 +14,7 @@ use crate::model::{Claim, LaneRecord, PartitionId, StreamId, StreamRecord, bucke
 pub enum LaneState {
     /// The sink has no record of the lane.
     Missing,
-    /// A change of the lane count created the lane, and no process has claimed it yet. Any claim may take it.
+    /// The lane was created when the number of lanes changed, and has not been claimed since. Any claim may take it.
     New,
     /// The lane was claimed before.
     Claimed {
@@ -80,8 +80,8 @@ pub fn refuse_if_claimed(stream: &StreamId, seen: &StreamRecord, now: &StreamRec
 
 /// What a claim changes, in a store that has a record for the stream and one for each lane.
 ///
-/// A *division* is one way to share the keys among the lanes. A change of the lane count begins a new division, whose
-/// lanes get new records. They start at the frontier, the checkpoint that all old lanes had passed.
+/// A *division* is an assignment of keys to lanes. When the number of lanes changes, a new division begins, and every
+/// lane gets a new record. The new lanes start at the frontier, the checkpoint that all old lanes had passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Takeover {
     /// The lane's new epoch.
@@ -90,8 +90,8 @@ pub struct Takeover {
     pub lane: Option<LaneRecord>,
     /// Whether the claim gives all lanes new records, which begins a new division.
     pub divides: bool,
-    /// The highest epoch that any lane had before the lanes last got new records; 0 if they never did. The epochs of
-    /// the new records start above it.
+    /// The highest epoch in any earlier division; 0 in the first division. All epochs of the current division are
+    /// higher.
     pub floor: u64,
     /// Whether the destination held data that the stream did not write; see [`Claim::foreign`].
     pub foreign: bool,
@@ -139,13 +139,13 @@ pub enum CommitState {
 }
 
 impl CommitState {
-    /// Compares the commit `number` with `record`, the number of the last commit in the lane's record. `sent` is the
-    /// highest commit number that the engine has passed to this writer since the claim.
+    /// Classifies the commit `number`. `record` is the number of the last applied commit, as the sink has stored it.
+    /// `sent` is the highest commit number that the engine has passed to this writer since the claim.
     ///
     /// # Errors
-    /// Bug, if commits between `record` and `number` are missing, or if `record` is beyond `sent`. No other process
-    /// can commit under this epoch, so such a record is wrong. A writer that trusted it could skip a commit that was
-    /// never applied.
+    /// Bug, if commits between `record` and `number` are missing, or if `record` is beyond `sent`. Only this writer can
+    /// commit under its epoch, so a `record` beyond `sent` must be wrong. A writer that trusted such a record could
+    /// skip a commit that was never applied.
     pub fn of(record: u64, number: u64, sent: u64) -> Result<Self> {
         if record.checked_add(1) == Some(number) {
             return Ok(Self::Next);

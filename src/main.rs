@@ -12,8 +12,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 /// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits ten times this value before it returns free memory
-/// to the system. With the default of 1000, the resident memory of a stream swings by half. With less than 50, the
-/// allocator returns memory that it soon needs again, and the system must clear that memory each time.
+/// to the system. With the default of 1000, resident memory fluctuates by about half. With less than 50, the allocator
+/// returns memory that it soon needs again, and the system must clear that memory each time.
 const PURGE_DELAY_MS: c_long = 50;
 
 fn main() -> ExitCode {
@@ -22,9 +22,9 @@ fn main() -> ExitCode {
     driftless::cli::main().into()
 }
 
-/// Disables transparent huge pages. A page of 2 MiB stays resident and is cleared as a whole, even if little of it is
-/// used. Without such pages `driftless run` needs a quarter less memory, and less processor time. A kernel without them
-/// refuses the call, which is harmless.
+/// Disables transparent huge pages. The kernel zeroes each such page of 2 MiB and keeps it resident, even if little of
+/// it is used. Without huge pages `driftless run` needs a quarter less memory, and less processor time. A kernel that
+/// lacks the feature refuses the call, which is harmless.
 fn disable_huge_pages() {
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {

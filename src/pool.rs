@@ -31,8 +31,8 @@ impl Pool {
     }
 
     /// Creates a pool that keeps changes in flight within `memory` bytes. Half of the memory is for batches, the other
-    /// half for the requests that sinks build from them. One batch takes at most 1 MiB, so that it is a small part of a
-    /// commit. Buffers grow by doubling, so a batch may occupy twice its contents.
+    /// half for the requests that sinks build from them. A batch is filled to at most 1 MiB, which is small compared
+    /// with a commit. Each batch is budgeted at twice that size, because buffers grow by doubling.
     pub fn for_memory(memory: usize) -> Self {
         let half = memory / 2;
         let batch_bytes = (half / 16).clamp(16 << 10, 1 << 20);

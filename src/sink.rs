@@ -17,9 +17,9 @@ pub struct Limits {
     pub changes: usize,
     /// Largest number of bytes of keys and bodies in one commit.
     pub bytes: usize,
-    /// Whether the sink can *stage* changes: write them into an open transaction that is committed later. Then a source
-    /// transaction of any size stays one commit. Other sinks get a large transaction in pieces. The position after such
-    /// a piece has an ordinal: the number of the transaction's changes so far.
+    /// Whether the sink can *stage* changes: write them into an open transaction that is committed later. If so, a
+    /// source transaction of any size becomes one commit. If not, the engine splits a large transaction into several
+    /// commits. Their positions then have an ordinal, which counts the transaction's changes so far.
     pub stage: bool,
     /// Largest number of commits of one lane that may be in flight at the same time.
     pub in_flight: usize,
@@ -48,17 +48,17 @@ pub trait Sink: Send + Sync {
     /// [`crate::model::StreamMark::Replaced`] to the checkpoint of each lane.
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
 
-    /// Sends a heartbeat for a lane whose owner works but commits nothing. Has an effect only if `epoch` is the lane's
-    /// current epoch. Neither waits for a stage, a commit or a claim, nor delays them. The future may be dropped at any
-    /// time.
+    /// Sends a heartbeat, which shows that a lane's owner is alive while it commits nothing. Has an effect only if
+    /// `epoch` is the lane's current epoch. A heartbeat must not wait for, or delay, any call of `stage`, `commit` or
+    /// `claim`. The future may be dropped at any time.
     ///
     /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
     /// owner's open transaction blocks every claim.
     fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()>;
 
-    /// Creates the tables that must exist before the first change, as the source describes them. Idempotent. If `load`
-    /// is true, the first copy follows. The sink may then leave keys and indexes to [`Sink::settle`], if they are
-    /// faster to build after the copy.
+    /// Creates the tables that must exist before the first change, as the source describes them. Idempotent. `load` is
+    /// true if the first copy comes next. The sink may then postpone keys and indexes until [`Sink::settle`], if they
+    /// are faster to build after the copy.
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()>;
 
     /// Looks for problems that would later make [`Sink::claim`], [`Sink::prepare`] or a write fail. Called before the
@@ -73,14 +73,13 @@ pub trait Sink: Send + Sync {
     fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>>;
 
     /// Builds the keys, indexes and constraints that [`Sink::prepare`] left for later. Idempotent. Called twice: after
-    /// the first copy but before the first change of the tail, and again when the sink is consistent. The copied rows
-    /// may have been read at different times, and then conflict in a unique index. Such an index waits for the second
-    /// call.
+    /// the first copy but before the first change of the tail, and again when the sink is consistent. Rows that were
+    /// copied at different times may violate a unique index. The sink then builds that index in the second call.
     fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()>;
 
-    /// Removes the sink's record of a stream that has ended for good. The data stays. If no other stream has a record,
-    /// also removes driftless' own tables, unless that would harm a stream that starts at this moment. Harmless if the
-    /// stream is unknown.
+    /// Removes the sink's record of a stream that has ended for good. The data stays. If this was the last record, also
+    /// removes driftless' own tables. A sink keeps these tables if removing them could harm another stream that is just
+    /// starting. Harmless if the stream is unknown.
     ///
     /// `seen` is the record that the caller has read. If any lane was claimed since then, nothing is removed and the
     /// error is [`crate::error::Fault::Fenced`]. This check and the removal are one step.

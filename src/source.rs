@@ -24,29 +24,29 @@ pub trait Source: Send + Sync {
     /// Returns the source's newest checkpoint: the end of everything that was durable at the time of the call. Changes
     /// nothing at the source.
     ///
-    /// A partition without records is at `Start`, which every checkpoint covers. The head lists a closed partition
-    /// until the engine may forget it, and never again after that. A source that drops closed partitions from its head
-    /// must report a position in each child before it reports the parent's end.
+    /// A partition without records is at `Start`, which every checkpoint covers. A closed partition stays in the head
+    /// until the engine may forget it. Once dropped, the partition must never reappear. A source that drops closed
+    /// partitions must report a position in each child partition before it reports the parent's end.
     ///
     /// May block until the open [`Tail`] of this source advances; keep polling that tail.
     fn head(&self) -> Fut<'_, Checkpoint>;
 
     /// Pins the source: reads its head, and makes the source keep its history after that head. PostgreSQL creates the
-    /// publication and the slot if they are missing or unusable, as far as `manage` allows. On return, the source's
-    /// [`crate::store::Store`] shows everything up to the pin. [`Source::tail`] brings everything after it.
+    /// publication and the slot if they are missing or unusable. The setting `manage` can forbid that. On return, the
+    /// source's [`crate::store::Store`] shows everything up to the pin. [`Source::tail`] brings everything after it.
     fn pin(&self) -> Fut<'_, Checkpoint>;
 
     /// Pins the source again, for a stream that was pinned before. Works like [`Source::pin`], but leaves out new
     /// tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
     fn repin(&self) -> Fut<'_, Checkpoint>;
 
-    /// Returns the checkpoint from which the source is retaining changes for this stream, or `None` if the source
-    /// cannot tell. A tail can start at this checkpoint, and every sink of the stream has reached it.
+    /// Returns the checkpoint at which this stream's retained history begins, or `None` if the source cannot tell. A
+    /// tail can start at this checkpoint, and every sink of the stream has reached it.
     fn kept(&self) -> Fut<'_, Option<Checkpoint>>;
 
-    /// If the source has a journal, makes the journal store every change after the pin `from`. Called before a copy
-    /// from this pin starts or resumes. After the copy, the stream starts at `from`. Thanks to the journal, the copy
-    /// may take longer than the source keeps its own history.
+    /// If the source has a journal, makes the journal keep every change after `from`. `from` is the pin, where the tail
+    /// will start after the copy. Called before the copy starts or resumes. The tail can then start even if the source
+    /// discards its own history during a long copy.
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()>;
 
     /// Opens the stream of changes after `from`. First *proves* that the stream can start there. The source must still

@@ -9,9 +9,8 @@ use crate::source::Fut;
 /// A part of a store that is scanned in key order, from its first key to its last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// Name of the range, made of the table and the bounds (keys in hexadecimal). The partition that records the scan
-    /// of the range is named after it (`!snapshot/1/<name>`). After a restart the store rebuilds the range from this
-    /// name alone.
+    /// Name of the range, made of the table and the bounds (keys in hexadecimal). The engine saves the scan's progress
+    /// in a partition such as `!snapshot/1/<name>`. After a restart the store rebuilds the range from this name alone.
     pub name: String,
     /// The table whose rows are in the range.
     pub table: Arc<Table>,
@@ -44,13 +43,13 @@ pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Range {
-    /// Returns a name that [`Store::range`] accepts for the keys between `from` and `to`. Some stores include `from`,
-    /// others `to`. Only the full range of a key-value layout can be divided; any other range returns `None`.
+    /// Returns the name of the subrange between the keys `from` and `to`, for [`Store::range`]. The store decides which
+    /// of the two bounds is inclusive. Returns `None` unless `self` is the full range of a key-value layout.
     pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }
 
-    /// Returns the lower bound of the subrange `part`, or `None` if [`Range::part`] did not make the name of `part`.
+    /// Returns the lower bound of `part`, a subrange that [`Range::part`] has named. Returns `None` for other ranges.
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }
@@ -97,8 +96,9 @@ pub trait Store: Send + Sync {
     /// must first call [`Batch::begin`] with [`crate::model::Steps::Key`]. The store may then change [`Batch::steps`]
     /// to [`crate::model::Steps::Cursor`].
     ///
-    /// A row that does not change during a scan is in exactly one of its pages. A row that is added after the first
-    /// page may be missing. So before you scan a store that changes, start to follow it.
+    /// Each call returns one *page* of the scan. A row that does not change during the scan is in exactly one page. A
+    /// row that is added after the first page may be missing. So if the store can change, start to follow its changes
+    /// before you scan it.
     ///
     /// Each call must read the current rows; `src/engine/flow/window.rs` depends on that. Only a store from
     /// [`Store::frozen`] may continue its last query instead, which makes the first copy faster.

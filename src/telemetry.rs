@@ -31,8 +31,8 @@ pub mod names {
     pub const GAPS: &str = "driftless_gaps_total";
     /// 1 if the destination equals a state that the source had, with nothing missing.
     pub const CONSISTENT: &str = "driftless_consistent";
-    /// Age in seconds of the oldest change that the destination lacks, or time since the source last answered if that
-    /// is longer.
+    /// Lag in seconds. It is the larger of two times: the age of the oldest change that the destination lacks, and the
+    /// time since the source last answered.
     pub const LAG_SECONDS: &str = "driftless_lag_seconds";
     /// Changes that were read but are not durable in the destination yet.
     pub const LAG_CHANGES: &str = "driftless_lag_changes";
@@ -60,7 +60,7 @@ pub mod names {
     pub const LEFT_OUT: &str = "driftless_left_out_total";
     /// Watches of an etcd source that were lost.
     pub const WATCHES_LOST: &str = "driftless_watches_lost_total";
-    /// Leases of an etcd source whose remaining lifetime driftless is late in reading again.
+    /// Leases of an etcd source for which the periodic read of the remaining lifetime is overdue.
     pub const LEASES_OVERDUE: &str = "driftless_leases_overdue";
     /// Shards of a DynamoDB source that are being read.
     pub const SHARDS_READ: &str = "driftless_shards_read";

@@ -1,10 +1,11 @@
 //! Verifies server certificates, for every backend that uses TLS.
 //!
-//! Invariant: every check verifies the handshake's signatures, which prove that the server has its certificate's key.
+//! Invariant: the handshake's signatures are always verified. They prove that the server has its certificate's key.
 //!
-//! A certificate that is itself among the roots is trusted directly. PostgreSQL's manual tells users to copy a
-//! self-signed server certificate into the file of roots, and `openssl req -x509` creates such certificates. webpki
-//! alone would refuse them, because it does not accept a CA's certificate as that of a server.
+//! If the server's own certificate is in the file of trusted roots, driftless trusts that certificate directly.
+//! PostgreSQL's manual tells users to copy a self-signed server certificate into the file of roots, and
+//! `openssl req -x509` creates such certificates. They are marked as CA certificates, which webpki alone would refuse
+//! from a server.
 
 use std::sync::Arc;
 
@@ -49,7 +50,8 @@ impl Verifier {
     /// Creates a verifier that trusts the root certificates of the operating system.
     ///
     /// # Errors
-    /// Config, if the system has no root certificates. `key` is the configuration key that can name a file instead.
+    /// Config, if the system has no root certificates. The message suggests naming a file of roots in the configuration
+    /// key `key`.
     pub fn with_system_roots(check: Check, key: &str, provider: &Arc<CryptoProvider>) -> Result<Self> {
         let system = rustls_platform_verifier::Verifier::new(Arc::clone(provider)).map_err(|error| {
             Error::config(format!(

@@ -1,8 +1,9 @@
 //! Converts audit events between two backends, and compares them. Pure: the caller passes the time.
 //!
-//! A converted row has a *pair* of keys: the length of the destination's key (u32, big-endian), that key, and the
-//! source's key. Its body is in the destination's encoding. If the destination does not get the event, its key is
-//! empty, and the body is one byte that says why. Pairs exist only in memory: the journal stores the source's own rows.
+//! The key of a converted row is a *pair* of keys. It consists of the length of the destination's key (u32,
+//! big-endian), the destination's key, and the source's key. The row's body is in the destination's encoding. If the
+//! event is skipped, the destination's key is empty, and the body is one byte that gives the reason. Pairs exist only
+//! in memory: the journal stores the source's own rows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +12,7 @@ use crate::convert::{Converter, Events, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Draft, Edit, Micros, Op, Row};
 
-/// If the destination does not get an event, the body of its converted row is one of these bytes, which gives the
-/// reason.
+/// The reasons to skip an event. The converted row of a skipped event has one of these bytes as its body.
 const EXPIRED: u8 = b'x';
 const TOO_LARGE: u8 = b'l';
 const MALFORMED: u8 = b'm';
@@ -23,7 +23,7 @@ pub struct Conversion {
     pub source: Arc<dyn Events>,
     /// Reads and writes the destination's rows.
     pub sink: Arc<dyn Events>,
-    /// How long the destination keeps an event, if it stores an expiry with each one.
+    /// How long the destination keeps an event. Set only if the destination stores an expiry time with each event.
     pub retention: Option<Duration>,
 }
 
@@ -45,8 +45,8 @@ fn skipped(row: Row<'_>) -> Option<u8> {
 }
 
 impl Conversion {
-    /// Converts a change of the source. Only puts of events are kept. Deletes are left out, because each side has its
-    /// own retention. Teleport never changes an event.
+    /// Converts a change of the source. Keeps only puts of events. Leaves out deletes, because each side expires events
+    /// by its own retention period.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.

@@ -1,8 +1,8 @@
 //! Copies Teleport's audit events, with `layout: audit`.
 //!
-//! Both backends treat the events as a raw table. Between two stores of one backend, driftless copies its rows
-//! unchanged. Between DynamoDB and PostgreSQL, keys and bodies differ, but the engine assumes one key for both sides.
-//! So this module wraps both sides, and the engine learns nothing about events:
+//! Both backends treat the events as a raw table. If source and destination have the same backend, driftless copies the
+//! rows unchanged. Between DynamoDB and PostgreSQL, keys and bodies differ. But the engine assumes that a row has the
+//! same key on both sides. So this module wraps both sides, and the engine learns nothing about events:
 //!
 //! - [`source`] converts each row to the destination's encoding, under a key that holds the keys of both sides. It also
 //!   announces uploaded recordings.

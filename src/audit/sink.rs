@@ -12,9 +12,9 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// The wrapped store reports all ranges of the destination under this made-up table name. No source has a table of this
-/// name, so the engine never removes rows that only the destination has. The engine still sees whether the destination
-/// holds data.
+/// A made-up table name, under which the wrapped store reports all key ranges of the destination. No source has a table
+/// of this name, so the engine never removes rows that only the destination has. The engine can still see whether the
+/// destination holds data.
 const OWN_TABLE: &str = "its audit log";
 
 /// Returns a sink that takes converted rows, and writes them into `table`.
@@ -22,8 +22,8 @@ pub fn sink(inner: Arc<dyn Sink>, table: &Arc<Table>) -> Arc<dyn Sink> {
     Arc::new(EventSink { inner, table: Arc::clone(table) })
 }
 
-/// Wraps the destination's store, so that the engine never removes events that only the destination has. If rows are
-/// converted, `table` is the destination's table.
+/// Wraps the destination's store, so that the engine never removes events that only the destination has. `table` is the
+/// destination's table, or `None` if rows are not converted.
 pub fn store(inner: Arc<dyn Store>, table: Option<&Arc<Table>>) -> Arc<dyn Store> {
     Arc::new(EventStore { inner, table: table.cloned() })
 }
@@ -34,8 +34,8 @@ struct EventSink {
 }
 
 impl EventSink {
-    /// Returns the destination's one table, which replaces the source's `tables`. Returns no table if `tables` is
-    /// empty, which happens while the source does not answer.
+    /// Maps the source's `tables` to the destination's single table. While the source does not answer, `tables` is
+    /// empty, and so is the result.
     fn own(&self, tables: &[Arc<Table>]) -> &[Arc<Table>] {
         if tables.is_empty() { &[] } else { std::slice::from_ref(&self.table) }
     }

@@ -34,7 +34,7 @@ fn needs_sign_in(error: &CredentialsError) -> bool {
     chain(error).skip(1).any(|error| error.to_string().contains(MISSING_FEATURE))
 }
 
-/// Whether STS was asked for a role, and was unavailable or throttled the request.
+/// Whether a request to assume a role failed because STS was unavailable or throttled the request.
 fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> bool {
     let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return false };
     cause.raw().status().is_server_error() || cause.err().code().is_some_and(|code| THROTTLED.contains(&code))

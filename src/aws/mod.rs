@@ -4,9 +4,9 @@
 //! own programs use: the environment, shared files, a web identity (IRSA), the role of the container, or that of the
 //! machine.
 //!
-//! Each side of a pipeline has its own region and credentials. If a side names a profile, its credentials come only
-//! from there, because those in the environment may be meant for the other side. If profile and environment name
-//! different regions, `region` must be set.
+//! Each side of a pipeline has its own region and credentials. If a side names a profile, only that profile gives its
+//! credentials: the credentials in the environment may be meant for the other side. If the profile and the environment
+//! name different regions, `region` must be set.
 
 pub mod fault;
 
@@ -91,9 +91,9 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
     Ok(found)
 }
 
-/// Loads credentials from the environment, the shared files and the machine each time the client needs them. The
-/// client's own providers read a file only once. So they would keep using expired session credentials, even after the
-/// file was updated.
+/// Reloads credentials from the environment, the shared files and the machine each time the AWS client needs them. The
+/// default providers read a file only once. They would keep using expired session credentials even after the file was
+/// updated.
 #[derive(Debug)]
 struct ReloadingProvider {
     profile: Option<String>,
@@ -123,7 +123,8 @@ impl ProvideCredentials for ReloadingProvider {
     }
 }
 
-/// Returns the configured region, or that of the configured profile. `None` if the AWS library must look for one.
+/// Returns the configured region, or else the region of the configured profile. If neither is set, returns `None`, and
+/// the AWS library looks for a region.
 async fn region(account: &Account) -> Result<Option<Region>> {
     let (None, Some(profile)) = (&account.region, &account.profile) else {
         return Ok(account.region.clone().map(Region::new));
@@ -163,10 +164,10 @@ async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
 }
 
 /// Returns the address for requests to `service`; `None` for the region's own address. `named` is the configured
-/// address, which is already validated. Without it, the environment or the profile may set an address.
+/// address, already validated. If `named` is `None`, uses the address from the environment or the profile.
 ///
 /// # Errors
-/// Config, if that address would send secrets unencrypted to another machine.
+/// Config, if the address from the environment or the profile would send secrets unencrypted to another machine.
 pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, service: &str) -> Result<Option<String>> {
     if let Some(named) = named {
         return Ok(Some(named.clone()));

@@ -18,8 +18,8 @@ pub struct TaskTail {
 }
 
 impl TaskTail {
-    /// Starts the task that `follow` returns. The task sends its batches to the channel that `follow` gets. When the
-    /// tail is dropped, it aborts the task and calls `at_end`.
+    /// Calls `follow` with a channel for batches, and runs the returned future as a task. Dropping the tail aborts the
+    /// task and calls `at_end`.
     pub fn start<F>(
         follow: impl FnOnce(mpsc::Sender<Result<Batch>>) -> F,
         at_end: impl Fn() + Send + Sync + 'static,

@@ -78,8 +78,8 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
     Ok(Confirmed { source_lost, servers_stopped })
 }
 
-/// Copies the last objects, and prints their receipts. This step is last, because auth servers can start without
-/// objects.
+/// Copies the remaining objects, such as recordings, and prints a receipt for each pipeline. This step comes last,
+/// because auth servers can start without objects.
 async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer) -> Result<()> {
     for receipt in join_all(routes.iter().map(|route| Box::pin(once::promote(route, dry_run)))).await {
         let Receipt { pipeline, last_change, objects, .. } = &receipt;
@@ -111,8 +111,8 @@ fn switch_to_pipeline_user(config: &Config) -> Result<()> {
     Err(failed(again.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec()))
 }
 
-/// Fails if a promotion of the chosen pipelines would harm another pipeline of the file, or leave one cluster with two
-/// live stores.
+/// Fails if a promotion of the chosen pipelines would leave one cluster with two live stores. Also fails if a pipeline
+/// that was not chosen copies into the same store.
 async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
     promote::refuse_two_copies_of_a_cluster(config)?;
     let place = |route: &Route| (route.sink.describe().to_owned(), route.sink.promotion_stream());
@@ -229,8 +229,8 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
     printer.text(&text).map(|()| Exit::Done)
 }
 
-/// If stdout is a file, gives it the owner and the mode of the configuration file `original`. The reversed
-/// configuration on stdout contains the same passwords as that file.
+/// If stdout is redirected to a file, copies the owner and the mode of the configuration file `original` to it. That
+/// protects the output of `reverse`, which contains the same passwords as `original`.
 fn protect_like(original: &Path) {
     let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };
@@ -280,7 +280,8 @@ fn facts(receipt: &Receipt) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Formats the cluster name, item counts and authorities of a store. Returns no lines for raw tables and keys.
+/// Formats the cluster name, item counts and authorities of a store. Returns no lines if `contents` is empty, as for
+/// data that is not Teleport's.
 fn contents_lines(contents: &Contents) -> Vec<String> {
     if *contents == Contents::default() {
         return Vec::new();

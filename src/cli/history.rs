@@ -42,8 +42,8 @@ pub struct History {
     last: Status,
     /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
     since: (Micros, usize),
-    /// The sample that is being collected: when it began, the number of changes written before it, and the greatest
-    /// risk.
+    /// The unfinished sample: its start time, the pipeline's count of changes at that time, and the highest [`risk`]
+    /// since.
     open_sample: (Micros, u64, f64),
 }
 

@@ -149,7 +149,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Returns the address on which the server listens. If port 0 was requested, it has the actual port.
+    /// Returns the address on which the server listens. If port 0 was requested, the address has the actual port.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listener.local_addr().ok()
     }

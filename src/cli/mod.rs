@@ -60,7 +60,7 @@ fn start_logs(output: Output) {
     telemetry::start_logs(output.verbose, format, std::io::stderr().is_terminal(), || progress::Stderr);
 }
 
-/// Hides the keys in this process's memory from core dumps, and from other processes of the same user.
+/// Hides this process's memory, which holds secrets, from core dumps, and from other processes of the same user.
 fn keep_memory_private() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
@@ -167,7 +167,7 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
     Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
 }
 
-/// Fails if the chosen pipelines copy only objects. Commands that work only on rows call it.
+/// Fails if the chosen pipelines copy only objects. For commands that work only on a database.
 fn require_rows(config: Config) -> Result<Config> {
     if config.pipelines.is_empty() {
         return Err(Error::config(format!(

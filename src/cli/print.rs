@@ -1,7 +1,7 @@
 //! Prints results to stdout: tables for people, one JSON object per line for programs. No other file writes there.
 //!
 //! A closed pipe (`driftless verify | head -1`) is not an error. The command drops further output, finishes its work,
-//! and exits with its usual code. Only a command that does nothing but print ends early.
+//! and exits with its usual code. A command whose only work is printing, such as `journal show`, ends early.
 
 use std::io::{ErrorKind, Write};
 use std::time::Instant;

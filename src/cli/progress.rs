@@ -62,9 +62,9 @@ struct Line {
     rows: Meter,
     changes: Meter,
     since: Instant,
-    /// The state, whether the source is silent, and when either of the two last changed.
+    /// The pipeline's state, whether its source has stopped answering, and when either of these last changed.
     state: (State, bool, Instant),
-    /// How long the state had lasted when its reason was last logged.
+    /// How long the pipeline had been in its state when `explain` last logged the reason.
     last_logged: Option<Duration>,
 }
 

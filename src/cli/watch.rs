@@ -9,14 +9,14 @@ use crate::commands::view::{View, Views};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
-/// The columns before the reason, and their greatest widths in characters.
+/// The title and the maximum width of each column, in characters. A last column, without a title, explains the state.
 const HEAD: [(&str, usize); 5] = [("PIPELINE", 20), ("STATE", 12), ("LAG", 9), ("CHANGES/S", 9), ("LEFT", 7)];
 
 /// Earlier readings of a pipeline, from which the screen computes its rate and time left.
 struct Readings {
     /// The time of the last refresh, and the number of changes that the pipeline had written.
     last: (Instant, u64),
-    /// When the screen first saw the running copy, and how many ranges were finished at that time.
+    /// When this screen first saw the first copy in progress, and how many ranges were finished at that time.
     copy: (Instant, usize),
 }
 
@@ -58,8 +58,8 @@ fn per_second(changes: u64, span: Duration) -> String {
     if seconds == 0.0 { String::new() } else { number((changes as f64 / seconds).round() as u64) }
 }
 
-/// Estimates the time until the first copy is complete; empty if unknown. `begun` is the number of ranges that were
-/// finished `span` ago.
+/// Estimates the time until the first copy is complete; empty if unknown. The speed is measured over the last `span`,
+/// at whose start `begun` ranges were finished.
 fn time_left(view: &View, span: Duration, begun: usize) -> String {
     let left = left(view.ranges_done.saturating_sub(begun), view.ranges.saturating_sub(begun), span);
     match left.filter(|_| view.state == "snapshot").map(|left| left.as_secs_f64()) {
@@ -69,7 +69,7 @@ fn time_left(view: &View, span: Duration, begun: usize) -> String {
     }
 }
 
-/// Returns the line of one pipeline. The reason fills the rest of the line.
+/// Returns the line of one pipeline. The reason for its state comes last, and is cut at `width`.
 fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: usize) -> String {
     let lag = lag(view);
     let state = if view.is_silent() { "no answer" } else { state_label(view) };

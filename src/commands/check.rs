@@ -107,7 +107,8 @@ impl Findings {
         self.add(side, Level::Error, error.to_string(), "");
     }
 
-    /// Reports why a route cannot be opened: the errors of each side, or `error` if each side can be opened alone.
+    /// Reports why a pipeline cannot be opened. Opens each side separately, and reports its error. If both sides open,
+    /// reports the original `error`.
     fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
         let before = self.list.len();
         for side in [Side::Source, Side::Sink] {

@@ -29,8 +29,8 @@ const NAME: &[u8] = b"/cluster_configuration/name";
 const AUTHORITIES: &str = "/authorities/";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
 const NEEDED: [&str; 2] = ["host", "user"];
-/// The key ranges that hold the authorities and the cluster's name. Some stores include a bound and others exclude it,
-/// so each bound is a key that no item has.
+/// The key ranges that hold the authorities and the cluster's name. Each bound is a key that no item has, so it does
+/// not matter whether a store includes the bounds.
 const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
     [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
 /// LIMIT: how long `promote` may spend counting items.
@@ -60,7 +60,7 @@ pub struct Authority {
     pub kind: String,
     /// The name of the authority's cluster: the store's own cluster, or a trusted cluster.
     pub cluster: String,
-    /// The pins of its certificates, as `tctl status` prints them.
+    /// The pins (hashes of the public keys) of the authority's certificates, as `tctl status` prints them.
     pub pins: Vec<String>,
     /// How its private keys are stored.
     pub keys: Keys,

@@ -1,9 +1,9 @@
 //! The control socket of a running process: `state_dir/<name>/control.sock`. Only the user who owns it may connect.
 //!
 //! Both sides send one JSON object per line. A request is `{"op":"status"}`, `{"op":"repair"}`, `{"op":"stop"}` or
-//! `{"op":"head"}`. The answer is `{"ok":…}` or `{"error":"…"}`. The command `status` asks a running `run` through this
-//! socket, and `verify --repair` lets the owner of the lanes write the repairs. Only the holder of the owner's lock
-//! serves the socket, so it may replace a socket that an earlier process has left.
+//! `{"op":"head"}`. The answer is `{"ok":…}` or `{"error":"…"}`. `status` uses the socket to query the process that
+//! runs the pipeline, and `verify --repair` to let that process write the repairs. A process listens only after it has
+//! locked the directory, so it can safely replace a leftover socket.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -75,7 +75,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Listens on the socket. The caller must hold the owner's lock of the directory `local`.
+    /// Listens on the socket. The caller must first lock the directory `local`: see `owner::acquire`.
     ///
     /// # Errors
     /// Config, if the socket cannot be created.

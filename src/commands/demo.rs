@@ -1,7 +1,7 @@
 //! `demo`: replicates a Teleport-like SQLite backend under constant writes, with a `kill -9`, a resume and a verify.
 //!
-//! Only the cluster is simulated. The program starts itself as `run` in a second process, kills it, starts it again,
-//! and compares the copy with the cluster. It touches nothing outside its own folder.
+//! Only the cluster is simulated. The demo starts `driftless run` as a child process, kills the child, starts it again,
+//! and compares the copy with the cluster. The demo touches nothing outside its own folder.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

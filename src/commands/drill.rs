@@ -2,7 +2,7 @@
 //!
 //! 1. Copy the destination into a new SQLite backend on this machine.
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
-//! 3. Compare the cluster that it runs with the one in the destination.
+//! 3. Check that the server has kept the copied cluster: its name, authorities and users.
 //! 4. Stop the server, and remove everything.
 //!
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
@@ -45,8 +45,8 @@ const POLL: Duration = Duration::from_millis(500);
 /// LIMIT: how many characters of the server's last error to show.
 const SHOWN: usize = 300;
 
-/// A shell script that starts the program in its arguments, and stops it when the pipe on standard input closes. So the
-/// auth server ends with this process, even after `kill -9`.
+/// A shell script that runs its arguments as a command, and stops that command when standard input closes. So the auth
+/// server ends when driftless ends, even after `kill -9`.
 const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- </dev/null"#;
 
 /// The environment variables that the auth server gets. The others may hold passwords, or make it act on other systems.
@@ -178,7 +178,7 @@ impl Scratch {
         Ok(config)
     }
 
-    /// Starts an auth server on the scratch copy, and compares the cluster that it runs with the copy.
+    /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
     async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
         let Some(store) = &route.whole_source else { return Err(Error::bug("cannot open the drill's scratch copy")) };
@@ -308,7 +308,7 @@ fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) ->
     )
 }
 
-/// Returns a sentence that names the authorities whose keys a server on this machine cannot use.
+/// Returns a sentence that names the authorities whose keys are in a key management service. A drill cannot use them.
 fn unusable(contents: &Contents) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {
@@ -316,7 +316,7 @@ fn unusable(contents: &Contents) -> Option<String> {
     })
 }
 
-/// Returns one sentence for each difference between the copy and the cluster that the server runs.
+/// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.
 fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     let mut all = Vec::new();
     if copy.cluster != running.cluster {
@@ -334,7 +334,7 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     all
 }
 
-/// Returns a warning about the authorities that the server created because the copy has none of their type.
+/// Returns a warning if the server has created types of authorities that the copy lacked.
 fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
     let new = running.authorities.iter().filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();

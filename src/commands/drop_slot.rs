@@ -19,8 +19,8 @@ use crate::model::{Finding, Level};
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
 ///
 /// # Errors
-/// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline reads
-/// through the slot, or there are several slots and the user chose none.
+/// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
+/// the same slot, or there are several slots and `named` is false.
 pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
     let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| leader(config, pipeline)).collect();
     if slots.len() > 1 && !named {

@@ -22,9 +22,9 @@ struct Idle<'c> {
     journal: Option<File>,
 }
 
-/// Removes each pipeline's records at the destination, its slot, and its folder. The journal in that folder holds
-/// private keys of the cluster. The copied data stays. Returns sentences about what was removed, each with the name of
-/// its pipeline.
+/// Removes each pipeline's records at the destination, its slot, and its local folder, whose journal may hold the
+/// cluster's private keys. The copied data stays. Returns pairs of a pipeline's name and a sentence about what was
+/// removed.
 ///
 /// # Errors
 /// Config, while a process runs one of the pipelines, or while another pipeline uses one of the journals.
@@ -77,8 +77,8 @@ async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
     Ok(Idle { pipeline, route, ownership, journal })
 }
 
-/// Removes a pipeline's folder, except for `replaced.jsonl`, which may be the only copy of the items in it. Returns a
-/// sentence about what was removed.
+/// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
+/// a sentence about what was removed.
 fn clear(local: &Local, has_journal: bool) -> Result<String> {
     let folder = local.dir();
     let failed = |error: io::Error| Error::config(format!("cannot remove {}", folder.display())).because(error);

@@ -1,7 +1,7 @@
 //! Runs the stream of one slice (a partition of a topic) whenever the consumer group assigns the slice to this process.
 //!
-//! The group only distributes the work. The claim in the destination decides who may write, so two processes that both
-//! believe that they have a slice do no harm.
+//! The group only distributes the work. The claim in the destination decides which process may write. So no harm is
+//! done if two processes both believe that a slice is theirs.
 
 use std::time::Duration;
 
@@ -98,8 +98,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Leaves the consumer group, which stops the streams of all partitions that this process has. While this process
-    /// is a member, the group does not give a failed partition to another process.
+    /// Leaves the consumer group, which stops the streams of all partitions of this process. The group gives a failed
+    /// partition to another process only after this process has left.
     pub(super) async fn leave(self, has_failed: bool) {
         if has_failed {
             tracing::warn!(

@@ -89,7 +89,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// Converts the bound for a search in the journal. A position without a partition gets the journal's only one.
+    /// Prepares the bound for a search in the journal. A position's partition defaults to the journal's only partition.
     ///
     /// # Errors
     /// Config, if the position names no partition, and the journal has several or none yet.
@@ -174,11 +174,11 @@ pub struct Change<'a> {
     pub body: &'a [u8],
 }
 
-/// Returns the journals of the configured pipelines, each once. If the user chose these pipelines (`named`), each must
-/// have a journal.
+/// Returns the journals of the configured pipelines, each once. Skips pipelines without a journal, unless the user
+/// chose the pipelines by name (`named`).
 ///
 /// # Errors
-/// Config, if a pipeline has no journal.
+/// Config, if no pipeline has a journal, or if a named pipeline has none.
 pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
     let has = |pipeline: &&Pipeline| is_journaled(pipeline) || has_journal_data(config, pipeline);
     let any = config.pipelines.iter().any(|pipeline| has(&pipeline));
@@ -231,8 +231,8 @@ pub fn time(at: Micros) -> Option<String> {
     jiff::Timestamp::from_microsecond(at).ok().filter(|_| at != 0).map(|at| at.to_string())
 }
 
-/// Lists the segments, readers and snapshots of a journal. Reads only the beginnings of the segments, except for the
-/// newest.
+/// Lists the segments, readers and snapshots of a journal. To describe a segment, reads only its header and the headers
+/// of its frames.
 ///
 /// # Errors
 /// Config, if the folder cannot be read.
@@ -364,8 +364,8 @@ fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
 struct Window {
     from: Option<Resolved>,
     until: Option<Resolved>,
-    /// The latest commit time read so far. Snapshot items and notes without a time of their own are compared with the
-    /// range by this time.
+    /// The latest commit time read so far. It serves as the time of snapshot items and of notes that have no time of
+    /// their own.
     latest: Micros,
 }
 

@@ -1,7 +1,8 @@
-//! Local state of a stream: the directory `state_dir/<name>/`, which only its user may open.
+//! Local state of a stream: the directory `state_dir/<name>/`, which other users cannot open.
 //!
-//! It holds the control socket, the journal if there is one, and the id with which this machine claims the stream. If
-//! the id is lost, the next start waits ten seconds. The stream's checkpoint is in the destination, beside the data.
+//! The directory holds the control socket, the journal if there is one, and the owner id with which this machine claims
+//! the stream. If the id is lost, the next start waits ten seconds for the old claim to expire. The stream's checkpoint
+//! is not here: it is in the destination, beside the data.
 
 use std::fs::{File, TryLockError};
 use std::io::Write as _;
@@ -25,7 +26,7 @@ const DIFFERED: &str = "differed";
 /// Name of the file that records the source and the destination. driftless writes it once it has connected to both.
 const SIDES: &str = "met";
 
-/// Name of the file that records the last object that a listing has processed.
+/// Name of the file that records how far a listing of objects got: the name of the last processed object.
 const CURSOR: &str = "cursor";
 
 /// The directory of one stream.
@@ -65,7 +66,7 @@ impl Local {
         refused(format!("cannot create {}: {why}; choose another `state_dir`", self.0.display()), why)
     }
 
-    /// Returns the end of a message about another process that holds this directory: its path, and what to do.
+    /// Returns advice for the error that another process has locked this directory. The advice includes the path.
     pub fn lock_advice(&self) -> String {
         let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
         format!(

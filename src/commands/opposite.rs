@@ -1,8 +1,8 @@
 //! Detects the opposite stream, which copies from a pipeline's destination into its source.
 //!
-//! Each of the two streams would take the other's writes for new changes, so rows would loop forever. A pipeline
-//! refuses to start while the opposite stream runs. But both may start at the same time after an outage. So one of the
-//! two keeps looking for the other while it runs. Invariant: if both streams run, only one of them stops.
+//! Each of the two streams would copy the other's writes back, so rows would loop forever. A pipeline therefore refuses
+//! to start while the opposite stream runs. But after an outage, both may start at the same time. So one of the two
+//! streams repeats the check while it runs. Invariant: if both streams run, only one of them stops.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::error::{Error, Fault, Result};
 /// query to the source.
 const EVERY: Duration = Duration::from_secs(10);
 
-/// Fails if a running stream copies into the source from `place`, the identity of the destination.
+/// Fails if a running stream copies from the destination into the source. `place` is the destination's identity.
 ///
 /// # Errors
 /// Config, with the name of that stream.
@@ -30,8 +30,8 @@ pub async fn refuse(route: &Route, place: &str) -> Result<()> {
     }
 }
 
-/// Returns the destination's identity if this pipeline must watch for the opposite stream, which copies from its
-/// destination into its source. Of the two streams, only the one whose source identity sorts last watches.
+/// Returns the destination's identity if this pipeline must watch for the opposite stream. Only one of the two streams
+/// watches: the stream whose source has the greater identity.
 async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
     if route.source.backend != route.sink.backend || !route.source.can_find_inbound_stream() {
         return Ok(None);

@@ -80,8 +80,8 @@ pub struct CheckResult {
 pub struct Policy {
     /// Stream name.
     pub name: String,
-    /// `src` or `dst`: driftless needs the policy on that side. `auth_servers`: auth servers need it to use the
-    /// destination after `promote`.
+    /// Who needs the policy. `src` or `dst`: driftless, to access that side. `auth_servers`: the auth servers, to use
+    /// the destination after `promote`.
     pub side: String,
     /// The policy document.
     pub policy: serde_json::Value,
@@ -94,7 +94,8 @@ pub struct Dropped {
     pub name: String,
     /// What was done, in one sentence.
     pub what: String,
-    /// The statement that an administrator has to run, if `manage` forbids driftless to run it. Empty otherwise.
+    /// The SQL statement that an administrator must run, because the setting `manage` does not let driftless run it.
+    /// Empty if there is none.
     #[serde(rename = "mend")]
     pub advice: String,
     /// Whether the slot still exists. If so, the server still retains WAL for it.
@@ -121,7 +122,7 @@ pub struct Replayed {
 /// The changes that a replay would write to one table or class of items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PlannedChanges {
-    /// What changes: a table, a class of Teleport items, or the first part of the keys if they have no class.
+    /// The name of the table, or of the class of Teleport items. For keys without a class, the first part of the key.
     pub what: String,
     /// Number of writes of whole rows.
     pub puts: u64,
@@ -152,7 +153,7 @@ pub struct Restored {
     pub last: Option<String>,
     /// The position of the source up to which its changes were restored, per partition.
     pub place: String,
-    /// Whether the journal has changes after `at`. If not, it may have stopped before `at`, and the restored state may
+    /// Whether the journal has changes after `at`. If not, the journal may end before `at`, and the restored state may
     /// lack the last changes.
     pub later: bool,
 }

@@ -1,10 +1,10 @@
 //! Makes this process the owner of a stream. The owner's id is in the file `state_dir/<name>/owner`, which the process
 //! locks until it ends.
 //!
-//! The same owner may claim its stream at once, so a restart after a crash is immediate. That is safe because only one
-//! process can be this owner at a time. On one machine, the lock ensures it. The id contains the machine's boot id, so
-//! machines that share the directory are different owners, even if locks do not work there. A second process with the
-//! same `state_dir` and name finds the lock held. That process waits, and must not claim the stream.
+//! The previous owner may claim its stream again without waiting, so a restart after a crash is immediate. That is safe
+//! because only one process at a time can use an owner id. On one machine, the lock ensures this: a second process with
+//! the same `state_dir` and name waits for the lock, and must not claim the stream. Locks may not work between machines
+//! that share the directory. So the id contains the machine's boot id, which makes each machine a different owner.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};

@@ -1,4 +1,4 @@
-//! Saves the items that a pipeline overwrites or removes when it copies into an old store.
+//! Saves items to the file `replaced.jsonl` when a pipeline overwrites or removes them in a cluster's old store.
 //!
 //! After a failover, auth servers may have kept writing to the old store for a while. driftless cannot merge these
 //! writes into the new cluster. But an operator can look them up in the file, and re-enter the important ones.

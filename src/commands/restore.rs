@@ -1,7 +1,7 @@
 //! `restore`: reads a past state of a source from the journal, and writes it into an empty destination.
 //!
-//! It writes the newest snapshot that was complete at the requested moment, and then the changes after it. They end
-//! just before the first transaction that was committed after that moment.
+//! The command writes the newest snapshot that was complete at the requested moment, and then the changes after that
+//! snapshot. It stops just before the first transaction that was committed after the requested moment.
 
 use std::sync::Arc;
 

@@ -19,7 +19,7 @@ use crate::yaml::write::{line, map};
 const BACK: &str = "-back";
 /// LIMIT: how many characters of a name are kept before [`BACK`] is appended. A pipeline's name has at most 50.
 const MAX_NAME: usize = 45;
-/// Keys of `src` that only a source can have. They move to the new `src`.
+/// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
 const OF_SOURCE: [&str; 1] = ["tables"];
 
 /// Returns the reversed configuration for the pipelines in `names`, or for all pipelines if `names` is empty.

@@ -54,7 +54,7 @@ pub struct Route {
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
-    /// The partition of the topic whose keys this stream copies. Set only if the pipeline has one stream per partition.
+    /// The topic partition that this stream copies. Set only if the pipeline has one stream per partition.
     slice: Option<Slice>,
     /// The wrapper of the source, if the pipeline copies audit events.
     audit: Option<Arc<audit::source::SourceWrapper>>,
@@ -203,8 +203,8 @@ impl Route {
         format!("{}\n{}\n", self.source.describe(), self.sink.describe())
     }
 
-    /// Fails if the process that runs this pipeline has other sides. This happens if two configurations use the same
-    /// name and the same `state_dir`, as two files without a `name` do.
+    /// Fails if the process that runs this pipeline has a different source or destination. This happens if two
+    /// configuration files use the same `state_dir` and the same name, for example because neither sets `name`.
     ///
     /// # Errors
     /// Config, with the sides that the running process has.
@@ -224,8 +224,8 @@ impl Route {
     }
 
     /// Asks both sides for their identity before anything is claimed. This detects an unreachable host, a wrong
-    /// password, and `src` and `dst` that are the same database. A source that does not answer or refuses the login is
-    /// not an error if the destination already has a record of the stream. The stream then waits for the source later.
+    /// password, and a source that is also the destination. If the destination already has a record of the stream, the
+    /// call succeeds even if the source is down or refuses the login. The stream then waits for the source later.
     ///
     /// # Errors
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
@@ -278,9 +278,8 @@ impl Route {
         }
     }
 
-    /// Uses the number of lanes that the destination has recorded, unless the configuration sets a number. A new
-    /// release may have another default, but an existing stream can change its number only after all lanes have
-    /// drained.
+    /// Uses the number of lanes that the destination has recorded, unless the configuration sets a number. The default
+    /// may differ in a new release, and an existing stream can change its number of lanes only after a drain.
     ///
     /// # Errors
     /// When the destination does not answer.
@@ -329,7 +328,8 @@ fn filter(pipeline: &Pipeline, source: &mut Endpoint, sink: &mut Endpoint) -> Re
     Ok(())
 }
 
-/// Opens one side of a pipeline. If several pipelines share the source, opens it under the name of their leader.
+/// Opens one side of a pipeline. A source that several pipelines share is opened under one name for all of them; see
+/// [`shared::leader`].
 ///
 /// # Errors
 /// Config if the side's keys in the configuration are wrong.

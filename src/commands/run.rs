@@ -32,8 +32,8 @@ use crate::telemetry::waits::{of_stream, waiting};
 
 /// LIMIT: pause before driftless retries a side that did not answer.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(5);
-/// LIMIT: driftless logs one in this many failed attempts to reach a side, about one a minute. An outage of a day must
-/// not fill the log.
+/// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
+/// outage of a day must not fill the log.
 const LOG_EVERY: u32 = 12;
 
 /// The error of a pipeline that `promote` has stopped through its control socket.
@@ -98,8 +98,8 @@ impl Pipelines {
         Ok(work)
     }
 
-    /// Forwards the recordings that the pipeline `name` announces to the pipelines that copy them. `index` is its index
-    /// in `statuses`.
+    /// Connects the audit pipeline `name` to each pipeline that has `announced_by: <name>`, so that they learn of new
+    /// recordings. `index` is the audit pipeline's index in `statuses`.
     fn connect_announcer(&mut self, index: usize, name: &str) {
         let mut queues: Vec<Arc<Announcements>> = Vec::new();
         for (route, announcer) in &mut self.objects {
@@ -296,8 +296,8 @@ async fn run_pipeline(
 }
 
 /// Runs `pipeline`, and every second saves the time up to which the copy is complete. `promote` shows that time if the
-/// source is lost. A pipeline that writes a topic also publishes its lag in the topic. A pipeline that reads a topic
-/// adds that lag to its own.
+/// source is lost. If the destination is a topic, also publishes the pipeline's lag there. If the source is a topic,
+/// reads the lag that was published there, which counts towards this pipeline's lag.
 async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
     let (applied, filled) = (route.source.topic(), route.sink.topic());
     let note = async {
@@ -345,9 +345,11 @@ impl Handler for ConnectHandler {
     }
 }
 
-/// Asks both sides for their identity. Returns `None` if told to stop before they answer. Retries a side that does not
-/// answer: a machine may start before the servers that it needs, and not every supervisor retries forever. Retries a
-/// refused login only if both sides have accepted one before. Then an operator is probably changing passwords.
+/// Asks both sides for their identity. Returns `None` if told to stop before they answer.
+///
+/// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
+/// restarts a process forever. Retries a refused login only if the pipeline has connected to the same sides before,
+/// because an operator is then probably changing passwords.
 async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
     let (mut stop, mut tried) = (stop.clone(), 0_u32);
     let has_connected = route.local.sides() == route.sides();

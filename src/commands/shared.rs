@@ -1,8 +1,8 @@
 //! Decides which pipelines share one reader of a source, and opens that reader and its journal.
 //!
-//! Of the pipelines that share a source, one is the *leader*: slot, publication and journal have its name. The leader
-//! is the first pipeline with a journal, or else the first with local state, or else the first in the file. So a
-//! pipeline that you add to the file does not change the leader.
+//! Of the pipelines that share a source, one is the *leader*. The slot, the publication and the journal are named after
+//! the leader. The leader is the first pipeline that has a journal on the disk, or else the first with local state, or
+//! else the first in the configuration. So adding a pipeline to the configuration does not change the leader.
 //!
 //! By default, a pipeline reads through a journal if it shares its source or has several lanes, or if the source soon
 //! forgets its changes. Any other PostgreSQL source has a reader *in reserve*: the pipeline reads the source directly,
@@ -52,10 +52,10 @@ fn is_in_reserve(pipeline: &Pipeline) -> bool {
     pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_topic()
 }
 
-/// LIMIT: the weight in the division of `memory` of a reader that runs only while the destination is far behind;
-/// compare [`PARTS`]. It is small, because this reader only has to be faster than a slow destination.
+/// LIMIT: like [`PARTS`], but for a reader in reserve, which runs only while the destination is far behind. Its share
+/// is small, because this reader only has to be faster than a slow destination.
 const PARTS_IN_RESERVE: u64 = 1;
-/// The weight in the division of `memory` of each pipeline, and of each reader that always runs.
+/// The setting `memory` is divided into equal parts. Each pipeline gets this many, and so does each permanent reader.
 const PARTS: u64 = 4;
 
 /// The shares of the setting `memory` that a pipeline and the reader of its source may use for changes.
@@ -103,8 +103,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Creates the reader of a pipeline's source, which was opened under `name`. The reader takes its snapshots from
-    /// the store in `source`. Connects to nothing and reads no file yet.
+    /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader
+    /// takes its snapshots from the store in `source`. Connects to nothing and reads no file yet.
     ///
     /// # Errors
     /// Config if a key in `journal` is invalid.
@@ -205,9 +205,9 @@ impl Reader {
 
 /// A journal on the disk, opened for reading while another process may write it.
 pub struct Log {
-    /// The journal's name: that of the leader among the pipelines that share the source.
+    /// The journal's name. If several pipelines share the source, it is the name of their [`leader`].
     pub name: String,
-    /// The pipelines that read through the journal. Empty if the configuration has none of them.
+    /// The configured pipelines that read through the journal. May be empty.
     pub pipelines: Vec<String>,
     /// The path of the journal's folder.
     pub folder: PathBuf,
@@ -261,7 +261,8 @@ pub fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoin
     past::find_point(&log.disk, &log.keys, &past::Bound::End, through).map(|place| Some(place.at))
 }
 
-/// Returns the journals in `state_dir` that no pipeline reads. `config` must still have all pipelines of its file.
+/// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
+/// those chosen with `-p`.
 pub fn unread(config: &Config) -> Vec<Log> {
     let read: Vec<String> = config.pipelines.iter().filter_map(|one| Some(Log::of(config, one).ok()?.name)).collect();
     let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)

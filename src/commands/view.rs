@@ -154,15 +154,15 @@ pub fn reason(status: &Status) -> String {
     said.join("; ")
 }
 
-/// Returns a sentence about how far a topic is behind its own source. Returns `None` below five seconds, which is
-/// normal under load.
+/// If the pipeline reads a topic, returns a sentence about how far the topic lags behind the database that fills it.
+/// Returns `None` for a lag below five seconds, which is normal under load.
 fn topic_lag(status: &Status) -> Option<String> {
     let seconds = status.delay.as_secs();
     (seconds >= 5 && status.silence.is_zero())
         .then(|| format!("the topic is {seconds} s behind its source; check the pipeline that fills it"))
 }
 
-/// The beginning of the reason while the source does not answer.
+/// The words with which [`View::reason`] begins while the source does not answer.
 const SILENT: &str = "the source has not answered";
 
 /// Returns a sentence that says how long the source has not answered, and whether the copy has all received changes.

@@ -68,8 +68,8 @@ pub(super) fn pipeline(
     })
 }
 
-/// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Returns
-/// `None` unless the destination holds an older state of a Teleport cluster: other items are not worth saving.
+/// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
+/// pipeline with `snapshot: diff` and the Teleport layout saves them. For other pipelines, returns `None`.
 fn replaced(route: &Route, configured: &Configured) -> Result<Option<Arc<dyn Keep>>> {
     if configured.snapshot != Snapshot::Diff || route.sink.layout != Layout::Teleport {
         return Ok(None);

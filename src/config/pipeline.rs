@@ -146,7 +146,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<Pipeline> {
     })
 }
 
-/// Returns one pipeline for each slice of the source, or `pipeline` itself if its source has no slices.
+/// Splits a pipeline that reads a topic into one pipeline per partition (*slice*). Other pipelines stay as they are.
 pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
     let one =
         |src: Arc<dyn Settings>| Some(Pipeline { name: src.slice()?.stream(&pipeline.name), src, ..pipeline.clone() });
@@ -189,7 +189,7 @@ impl Pipeline {
         Slice::pipeline(&self.name) == default_name(&*self.src, &*self.dst)
     }
 
-    /// Returns whether the pipeline captures into a topic, or applies one.
+    /// Returns whether the pipeline's source or destination is a topic.
     pub fn has_topic(&self) -> bool {
         self.src.is_topic() || self.dst.is_topic()
     }

@@ -43,7 +43,7 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
     Ok(rules)
 }
 
-/// Fails if the newest rule contradicts an earlier one. The error names the line of `entry`, which has the newest rule.
+/// Fails if the rule that was just read from `entry` contradicts an earlier rule. The error names the line of `entry`.
 fn check_newest_rule(entry: &Section<'_>, rules: &Rules) -> Result<()> {
     rules.check().map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
 }

@@ -1,6 +1,6 @@
 //! Reads the key `type` of `src` and `dst`, which selects the backend. The backend itself reads the other keys.
 //!
-//! For a type that is known but not supported, this file checks the keys and then refuses the type.
+//! driftless knows some types that it does not support. For such a type, this file checks the keys and then fails.
 
 use std::sync::Arc;
 

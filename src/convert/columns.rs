@@ -1,4 +1,5 @@
-//! The contract that shows rows as named columns with JSON values, for programs that cannot read a backend's bodies.
+//! The contract for presenting rows as named columns with JSON values. Other programs need this form, because they
+//! cannot read a backend's own encoding.
 //!
 //! Types and values follow Debezium's connectors, with `decimal.handling.mode=string` and
 //! `time.precision.mode=adaptive_time_microseconds`.
@@ -81,8 +82,8 @@ pub fn bytes(bytes: &[u8]) -> Value {
     STANDARD.encode_to_string(bytes).into()
 }
 
-/// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 become `base64:` and their base64. Text
-/// that begins with `base64:` is encoded too, so that different bytes never give the same value.
+/// Returns the value of a column of [`Type::Text`]. Bytes that are not UTF-8 are encoded in base64, with the prefix
+/// `base64:`. Text that already has this prefix is encoded too, so that different bytes never give the same value.
 pub fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with("base64:") => text.into(),

@@ -35,8 +35,8 @@ use crate::telemetry::waits::waiting;
 /// How often the session asks for the source's head and updates the status.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
-/// If the source no longer answers requests for its head, the session waits this long for another change before it
-/// fails.
+/// If requests for the source's head fail, the session goes on as long as changes arrive. It fails once no change has
+/// arrived for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
@@ -62,7 +62,7 @@ pub(crate) struct ClaimedLanes<'a> {
     newest: (u64, Duration),
     /// The pending request for the source's head, and when it was sent.
     head: Option<(Duration, Fut<'a, Checkpoint>)>,
-    /// The source's newest head, until the status shows that the frontier has reached it.
+    /// The source's newest head. Cleared once the status shows that the frontier has reached this head.
     unreached_head: Option<Checkpoint>,
     /// Whether the source's stream is open.
     is_open: bool,
@@ -301,8 +301,8 @@ impl<'a> ClaimedLanes<'a> {
         report::status(&self.gauges, &status);
     }
 
-    /// Handles the result of a request for the source's head. If the request has failed, so does the session. A
-    /// recoverable error is ignored while changes still arrive or are not yet durable in the sink.
+    /// Handles the result of a request for the source's head. An error ends the session. The exception is a recoverable
+    /// error while changes still arrive or are not yet durable in the sink: it is ignored.
     fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
         self.head = None;
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
@@ -322,8 +322,8 @@ impl<'a> ClaimedLanes<'a> {
         Ok(())
     }
 
-    /// Ignores a recoverable error of the source while the session still receives or writes changes, and returns `None`
-    /// then. Otherwise passes on `answer`, the result of a request to the source.
+    /// Passes on `answer`, the result of a request to the source. If `answer` is a recoverable error and the session is
+    /// still receiving or writing changes, returns `Ok(None)` instead.
     pub(crate) fn unless_busy<T>(&self, answer: Result<T>) -> Result<Option<T>> {
         match answer {
             Err(error) if error.fault().is_recoverable() && self.is_busy() => Ok(None),

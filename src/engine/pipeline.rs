@@ -44,8 +44,8 @@ pub struct Settings {
     /// the stream.
     pub starts_with_diff: bool,
     /// Whether to replace the copy even if it came from another source, or if the source is empty now
-    /// (`--replace-copy`). The permission ends once the copy is consistent, so a later gap needs a new start with this
-    /// option.
+    /// (`--replace-copy`). The option applies only until the copy first becomes consistent. To replace the copy again
+    /// later, restart the process with the option.
     pub replace_copy: bool,
     /// Whether to claim the stream without waiting for its current owner.
     pub takeover: bool,
@@ -97,9 +97,9 @@ impl Pipeline {
         self.settings.replace_copy && !self.status.get().is_settled
     }
 
-    /// Returns the number of lanes to claim: the configured number if it may change now, otherwise the number in
-    /// `record` (invariant 3 in `ARCHITECTURE.md`). It must not change in a takeover, because the previous owner may
-    /// still advance its lanes.
+    /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in
+    /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover always keeps the recorded number, because the previous
+    /// owner may still be writing.
     pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
         let Settings { scope, owner, takeover, .. } = &self.settings;
         let Some(record) = record else { return scope.lanes };

@@ -58,8 +58,8 @@ pub fn source(identity: &str) -> PartitionId {
 }
 
 /// Returns whether the copy may come from the source `identity`. False means that the checkpoints name another source.
-/// Earlier releases did not record the identity. Then this function looks for it in the partition names, which contain
-/// it in some backends.
+/// Earlier releases wrote no mark for the identity. Without that mark, this function checks the partition names,
+/// because some backends include the identity in them.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
         return lanes.iter().any(|lane| lane.names(&source(identity)));
@@ -102,15 +102,16 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     }
 }
 
-/// Returns whether the number of lanes may change. All new lanes start at the position of the slowest old lane. So keys
-/// of the faster lanes return to older values for a while. That must not happen once the sink has been consistent.
+/// Returns whether the number of lanes may change: if all lanes are at the same position, or if the sink has not been
+/// consistent yet. New lanes start at the position of the slowest old lane. So they would replay changes that faster
+/// lanes have written, and rows would briefly return to older values. A consistent sink must never show that.
 pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
     let drained = lanes.windows(2).all(|pair| pair[0].tail() == pair[1].tail());
     drained || !was_consistent(lanes)
 }
 
-/// Returns whether the sink has already been consistent in the current generation. If so, it equals a state of the
-/// source at each later checkpoint.
+/// Returns whether the sink has already been consistent in the current generation. From then on, the sink equals a
+/// state of the source at every checkpoint.
 pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
     let settled = StreamMark::Settled(generation(lanes)).id();
     lanes.iter().all(|lane| *lane.get(&settled) == Position::End)

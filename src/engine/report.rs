@@ -199,7 +199,7 @@ pub fn kept(stream: &str, kept: u64) {
     }
 }
 
-/// Warns that `force` allows the stream to overwrite data in the destination that it did not write.
+/// Warns that the destination holds another writer's data, and that `force` allows the stream to overwrite it.
 pub fn written_over(stream: &str) {
     tracing::warn!(
         stream,

@@ -42,9 +42,8 @@ pub fn of_commit(fault: Fault, attempt: u32) -> Reaction {
     }
 }
 
-/// Returns the reaction to an error that ended an attempt of the pipeline. `attempt` is the number of attempts since
-/// the last one that made progress. `has_worked` says that the stream has written changes to its sink before, in this
-/// process or an earlier one.
+/// Returns the reaction to an error that ended a session. `attempt` counts the attempts since the pipeline last made
+/// progress. `has_worked` is true if the stream has ever written changes to its sink, even in an earlier process.
 pub fn of_attempt(fault: Fault, attempt: u32, has_worked: bool) -> Reaction {
     match fault {
         Fault::Transient | Fault::StageLost => Reaction::Restart(pause(attempt)),

@@ -1,9 +1,9 @@
 //! Decides when a standby may claim a stream. A standby is a process that waits until the stream's owner is gone. Pure:
 //! the caller passes the time.
 //!
-//! The sink's record of a stream names its owner. The record changes with every commit, at least every two seconds.
-//! While a commit takes longer, it changes with every heartbeat. The standby measures with its own clock how long the
-//! record stays the same. It never trusts time stamps in the record.
+//! The sink's record of a stream names its owner. A live owner changes the record with every commit, at least every two
+//! seconds. During a slow commit, the owner's heartbeats change the record instead. The standby measures with its own
+//! clock how long the record stays the same. It never trusts time stamps in the record.
 
 use std::time::Duration;
 

@@ -90,7 +90,8 @@ pub struct Status {
     /// The source's newest checkpoint.
     pub head: Checkpoint,
     /// Number of heads that the source has reported since the start. To get a `lag` that includes everything written up
-    /// to now, wait until this number has grown by two. The next head may answer a request that was sent earlier.
+    /// to now, wait until this number has grown by two. One is not enough, because the next head may have been
+    /// requested before now.
     pub heads: u64,
     /// Epoch of the current claim; 0 if this process has claimed nothing.
     pub epoch: u64,
@@ -98,10 +99,10 @@ pub struct Status {
     pub walk: Walk,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
-    /// Whether an unanswered request for the source's head counts as `silence`. False while changes still arrive,
-    /// because some sources answer that request only after the stream has caught up.
+    /// Whether a delayed answer to the request for the source's head counts as `silence`. False while changes still
+    /// arrive, because some sources report their head only after the stream has caught up.
     pub counts_silence: bool,
-    /// Whether the source has sent nothing for some seconds, and everything from it is durable in the sink.
+    /// Whether the source has sent nothing for some seconds, and all received changes are durable in the sink.
     pub drained: bool,
     /// Number of changes committed since the start.
     pub changes: u64,

@@ -187,9 +187,9 @@ impl Pipeline {
         }
     }
 
-    /// Fails if the destination already has a stream of this name from another source. Called before this process
-    /// becomes a standby. Otherwise the two pipelines would keep taking the stream from each other. If the source does
-    /// not answer, the check passes.
+    /// Fails if the destination already has a stream of this name from another source. Call it before this process
+    /// becomes a standby. Without this check, two pipelines with the same name would keep taking the stream from each
+    /// other. If the source does not answer, the check passes.
     async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
         let refused = tokio::select! {
             biased;

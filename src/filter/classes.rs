@@ -1,7 +1,7 @@
-//! Knows which kind of item Teleport stores under which key. All code that depends on this uses this one table. Pure.
+//! Maps each Teleport key to a *class*: the kind of item stored under it. No other file has such a table. Pure.
 //!
 //! The longest matching prefix in the table decides. An entry that ends in `/` covers all keys below it. Any other
-//! entry covers that key and all keys below it. Items of a user are under the user's name, so the component after the
+//! entry covers that key and all keys below it. In a key such as `/web/users/alice/pwd`, the component after the user's
 //! name decides. No other part of a key is parsed, because components are not escaped.
 //!
 //! A class says what an item is. What the filter does with the class is up to [`super::rules`]. A key that matches no
@@ -248,8 +248,9 @@ pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == Class::Authorities)
 }
 
-/// Returns the class of a key that is `/web/users/<name>/<what>` or lies below it. Only the exact key `<name>/params`
-/// holds the user record. A name that contains a `/` is not recognized, so its items count as secrets.
+/// Classifies the key `/web/users/<name>/<what>`, or a key below it, by `<what>`. The user record is exactly
+/// `<name>/params`; keys below it count as secrets. So do keys with an unknown `<what>`, which a `/` in the user's name
+/// can cause.
 fn of_user(key: &[u8], len: usize) -> Classified {
     let rest = &key[len..];
     let slash = |bytes: &[u8]| bytes.iter().position(|&byte| byte == b'/').unwrap_or(bytes.len());

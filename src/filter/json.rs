@@ -1,7 +1,8 @@
 //! Replaces or removes a field of a JSON text, and changes nothing else in it.
 //!
 //! The text is parsed only along the path to the field. All other parts keep their bytes, so numbers keep their digits
-//! and members their order. A member is treated as the field if any JSON reader could read it as that field:
+//! and members their order. JSON readers differ in how they match names. So this module changes every object member
+//! that any reader might take for the field:
 //!
 //! - A name with escapes is compared in its decoded form.
 //! - Upper and lower case (of ASCII) are equal, as in Teleport's own reader.
@@ -26,7 +27,7 @@ const DEPTH_MAX: usize = 128;
 pub struct NotJson;
 
 /// Appends `text` to `out`, with the field at `path` set to the JSON text `with`, or removed if `with` is `None`.
-/// Returns true if the field exists. Otherwise ignore the appended text.
+/// Returns whether the field exists. If it does not, the caller must ignore the appended text.
 ///
 /// # Errors
 /// [`NotJson`], if `text` is not one complete JSON value, or is nested too deeply.

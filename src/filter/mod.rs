@@ -61,7 +61,8 @@ pub enum Verdict {
 /// Why an item is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// No configuration replicates the item: its key is empty, or is one of Teleport's internal locks.
+    /// The item is never replicated, whatever the configuration: its key is empty, or is one of Teleport's internal
+    /// locks.
     Never,
     /// The item's prefix is excluded, or not included.
     Prefix,
@@ -168,8 +169,8 @@ impl Filter {
         }
     }
 
-    /// Decides whether to copy the item whose key at the sink is `image`. Undoes the renaming, then applies
-    /// [`Self::verdict`]. Returns `None` if no source key maps to `image`.
+    /// Like [`Self::verdict`], but for `image`, a key at the sink: undoes the renaming first. Returns `None` if no
+    /// source key maps to `image`.
     pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Verdict> {
         Some(self.verdict(self.renaming.reverse(image, scratch)?))
     }
@@ -223,8 +224,9 @@ impl Filter {
     }
 }
 
-/// Returns the replacement for each prefix in the rules. If any matching rules replace the whole value, the one with
-/// the longest prefix wins. Otherwise all fields that the matching rules name are replaced, in the order of the file.
+/// Returns the combined replacement for each prefix in the `replace` rules. Several rules can match one prefix. If some
+/// of them replace the whole value, the one with the longest prefix wins. Otherwise all matching rules replace their
+/// fields, in the order of the configuration.
 fn masks(rules: &Rules) -> Prefixes<Mask> {
     Prefixes::new(rules.replace.iter().map(|named| {
         let over = rules.replace.iter().filter(|rule| named.prefix.starts_with(&rule.prefix));

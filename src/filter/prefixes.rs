@@ -1,8 +1,8 @@
-//! A sorted table of prefixes. It finds the entries with which a key begins, the longest first.
+//! A sorted table of prefixes. A lookup finds all entries that are prefixes of a key, the longest first.
 //!
-//! A lookup takes one binary search, then one step for each level of nested prefixes. It allocates nothing. It relies
-//! on the sort order: all keys with the same prefix are adjacent. So the search starts at the last entry that is not
-//! greater than the key. From there, each step goes to the longest other entry that the current one begins with.
+//! A binary search finds the last entry that is not greater than the key. Each entry links to its own longest prefix in
+//! the table, such as `/a/b/` to `/a/`. All prefixes of the key lie on this chain of links, so the lookup follows the
+//! chain. It allocates nothing.
 
 /// A table of prefixes, each with a value.
 #[derive(Clone, Debug)]

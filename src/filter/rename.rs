@@ -1,7 +1,8 @@
 //! Renames keys of the source for the destination, and finds the source's key for a renamed one. Pure.
 //!
-//! Two source keys never map to the same destination key. [`super::rules`] checks this among the keys that are renamed.
-//! If a key keeps its name, but another key could be renamed to the same name, the filter refuses the change.
+//! Two source keys never map to the same destination key. [`super::rules`] checks that renamed keys cannot collide with
+//! each other. Other collisions cause an error at run time: if `/a/` is renamed to `/b/`, the filter refuses a source
+//! key `/b/x` that no rule renames.
 
 use super::prefixes::Prefixes;
 use super::rules::Rename;

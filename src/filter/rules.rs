@@ -1,9 +1,9 @@
 //! The rules of a filter, as the configuration gives them, and the checks that they do not contradict each other. Pure.
 //!
-//! The profile and the renamings are part of the stream's *layout*. It must not change, because old items would stay
-//! behind in the destination. All other rules are part of the stream's *extent*, and a change to them causes a resync.
-//! Destinations store both as texts, and driftless compares these with the configuration. So later releases must write
-//! the same texts.
+//! The profile and the renamings are part of the stream's *layout*. The layout must not change, because old items would
+//! stay behind in the destination. All other rules are part of the stream's *extent*. A change of the extent causes a
+//! resync. The destination stores layout and extent as texts, and driftless compares these texts with the
+//! configuration. So later releases must produce the same texts.
 
 use std::fmt;
 
@@ -139,8 +139,8 @@ impl Rules {
         self.check_replace()
     }
 
-    /// Checks that each prefix begins with `/`, or with `.` like a few of Teleport's internal keys. No key begins with
-    /// any other character, so a mistyped `exclude` would silently let items through.
+    /// Checks that each prefix begins with `/` or `.`, as all Teleport keys do. Any other prefix would match no key, so
+    /// a mistyped `exclude` would silently let items through.
     fn check_beginnings(&self) -> Result<(), RuleError> {
         let renamed = self.rename.iter().flat_map(|rename| [&rename.from, &rename.to]);
         let named = self.include.iter().map(|prefix| ("include", prefix));

@@ -48,7 +48,7 @@ pub(super) struct Back {
     begun: usize,
     /// Empty buffers for the next group.
     pub(super) spare: Group,
-    /// LIMIT: after a write, the group's buffer shrinks to twice this many bytes.
+    /// LIMIT: the size of the write buffer, in bytes. After a write, the group's memory shrinks to twice this size.
     keep: usize,
     mark: MarkFile,
     /// Whether the disk has failed, so that this writer can write nothing more.

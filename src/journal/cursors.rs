@@ -1,5 +1,5 @@
-//! Keeps the registered readers of a journal. Each has a file that says which frames the reader still needs, and that
-//! survives restarts.
+//! Stores the registered readers of a journal. Each reader has a file that says which frames the reader still needs.
+//! The file survives restarts.
 //!
 //! ```text
 //! <name>.reader, the name with everything but ASCII letters, digits, `.`, `_` and `-` as %XX:
@@ -11,7 +11,7 @@
 //!   u32 CRC-32C of the name and the bytes before   4
 //! ```
 //!
-//! Invariant: retention removes nothing that a registered reader needs, unless the settings allow that. In that case
+//! Invariant: retention keeps the frames that a registered reader needs. If the settings allow their removal anyway,
 //! retention first marks the reader as *outrun* in the reader's file. A reader is *invalidated* if the source's history
 //! was replaced, for example from a backup. A reader whose file is damaged counts as needing everything.
 

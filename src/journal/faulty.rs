@@ -30,8 +30,8 @@ struct State {
     files: Vec<Content>,
     /// Bytes that still fit; `None` for any number.
     room: Option<usize>,
-    /// How many more fsyncs succeed before all others fail; `None` if none fails. A power loss may take the data of a
-    /// failed fsync.
+    /// How many more fsyncs succeed; all later ones fail. With `None`, all succeed. After a failed fsync, a power loss
+    /// may destroy the unsynced data.
     failing: Option<usize>,
     /// Whether writes fail, although there is room.
     broken_writes: bool,

@@ -28,11 +28,12 @@
 //!           payload                              n   records, packed with zstd, encrypted: see `records`, `crypt`
 //! ```
 //!
-//! The salt is part of each checksum. So a frame is valid only in its own segment, even if a crash brings back an old
-//! disk block. The salt also keeps users' values from looking like a frame. A head also names the salt of the previous
-//! segment. So a reader detects a segment from an older copy of the folder. A broken frame is either damage or a torn
-//! tail, which is a write that a crash cut short. `settled` tells them apart: a broken frame is damage if a later frame
-//! says that it was durable.
+//! Each checksum of a frame includes the segment's random salt. So a frame is valid only in its own segment, even if a
+//! crash brings back an old disk block. For the same reason, user data cannot pass for a frame. A segment's head also
+//! holds the previous segment's salt, so a reader detects a segment from an older copy of the folder.
+//!
+//! A frame with a wrong checksum is either damaged, or a *torn tail*: a write that a crash cut short. If the `settled`
+//! field of a later frame shows that the broken frame was durable, the frame is damaged.
 //!
 //! Later versions must keep the layout of the first 76 bytes of a head, which end with a checksum. So readers can
 //! distinguish another version from damage. Pure: does no I/O. This file does not know what a payload holds.

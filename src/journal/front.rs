@@ -147,8 +147,8 @@ impl Front {
         open
     }
 
-    /// Turns `note` into a record, and returns the sequence of its frame. The beginning of a snapshot gets a new frame,
-    /// because readers may start there. A gap ends its segment, because the same positions may occur again after it.
+    /// Turns `note` into a record, and returns the sequence of its frame. A `Began` note starts a new frame, because
+    /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
     pub(super) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
         self.require_room()?;
         if matches!(note, Note::Began { .. }) {
@@ -233,7 +233,7 @@ impl Front {
         Ok(())
     }
 
-    /// Begins a segment if none is open. Its first record holds the position of each partition.
+    /// Begins a segment if none is open. The segment's first record holds the position of each partition.
     fn begin(&mut self, now: Micros) -> Result<()> {
         if self.open.is_some() {
             return Ok(());

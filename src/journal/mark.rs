@@ -1,5 +1,5 @@
-//! Reads and writes the mark file, which names the last durable frame of the journal. Each frame records which earlier
-//! frames are durable. Only the mark file records that the newest frame is durable.
+//! Reads and writes the mark file, which names the last durable frame of the journal. A frame can only confirm that
+//! earlier frames are durable, so the newest frame needs this file.
 //!
 //! ```text
 //! mark = "driftmrk"                              8   little endian
@@ -11,8 +11,8 @@
 //!
 //! The writer overwrites the mark after each group of frames that it has made durable, and syncs the mark file only at
 //! a clean stop. So the mark never names a frame that is not durable. After a crash of the process, the mark shows
-//! whether frames are missing at the end of the journal. After a power loss it may not show that, because it may be old
-//! or unreadable. A reader in another process reads up to the mark.
+//! whether frames are missing at the end of the journal. After a power loss the mark may be outdated or unreadable, so
+//! missing frames can go unnoticed. A reader in another process reads up to the mark.
 
 use super::codec::{put, take};
 use super::files::{Disk, DiskFile};

@@ -1,10 +1,9 @@
 //! Finds the part of a batch that is new to the journal, and cuts it into runs. Pure: does no I/O.
 //!
-//! Invariant: a journal holds every change of a partition once, in order. It refuses a batch that begins after the
-//! position that it has reached, and skips changes before that position. A source that is opened again within a
-//! transaction sends the transaction from its beginning. The changes then have the same ordinals (numbers within the
-//! transaction), so the journal knows which of them it has. If the positions do not show that, the journal returns an
-//! error.
+//! Invariant: a journal holds every change of a partition once, in order. The journal skips changes that it already
+//! has, and refuses a batch that would leave a gap. If a source reconnects within a transaction, it sends the whole
+//! transaction again. Each change keeps its *ordinal*, its number within the transaction, so the journal can recognize
+//! the repeated changes. If the positions do not show which changes are new, the journal returns an error.
 
 use std::ops::Range;
 

@@ -1,9 +1,9 @@
 //! Reads a journal: returns what was written, in the same order. `seek` finds where reading begins.
 //!
-//! Invariant: a reader returns a record only if its frame is sound, and so is every frame that the reader has read
-//! before. No sequence is missing, and the segments were written one after the other. Damaged or missing data is an
-//! error that names segment and offset, and every later call returns it again. A torn tail (a write that a crash cut
-//! short) is the end, and is reported.
+//! Invariant: a reader returns a record only if the record's frame and all frames read before it are undamaged. The
+//! reader also checks that no frame is missing, and that each segment continues the previous segment. Damaged or
+//! missing data causes an error that names the segment and the offset. Every later call returns the same error. At a
+//! torn tail (a write that a crash cut short), the reader stops and reports the torn tail.
 //!
 //! A reader needs memory for one frame as it is on the disk, one unpacked frame, and the caller's batch. A large run
 //! comes in pieces.
@@ -55,8 +55,8 @@ pub enum Fetched {
     Note(Note),
     /// The reader has reached the current end of the journal.
     End,
-    /// There is nothing more to read, and the last write is incomplete. Frames up to [`super::Writer::durable`] are
-    /// never incomplete.
+    /// There is nothing more to read, and the last write is incomplete. This can happen only after the frame
+    /// [`super::Writer::durable`].
     Torn(TornTail),
 }
 
@@ -155,8 +155,8 @@ impl Reader {
         Ok(Self { segment: Some(segment), link, tables, state, ..reader })
     }
 
-    /// Returns the position up to which each partition was returned. Before the first run of a partition, this is its
-    /// position where reading began.
+    /// Returns, for each partition, the position after the last returned change. If no change of a partition was
+    /// returned yet, the partition has the position at which reading began.
     pub fn reached(&self) -> &Checkpoint {
         &self.state.reached
     }

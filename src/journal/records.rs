@@ -171,7 +171,7 @@ impl Tables {
 /// segment does not have yet, and extends `span` by the commit times.
 ///
 /// # Errors
-/// Bug, when `batch` comes from a scan whose positions are cursors, but holds a change instead of a plain row.
+/// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
 pub(super) fn encode_run(
     out: &mut Vec<u8>,
     tables: &mut Tables,
@@ -466,7 +466,8 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
     Ok(())
 }
 
-/// Returns the position at the end of `batch`: that of its last mark, or of its last change if no mark follows.
+/// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
+/// the last change. Otherwise it is the position of the last mark.
 pub(super) fn reached(batch: &Batch) -> Position {
     if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
 }

@@ -1,9 +1,9 @@
 //! Prepares a journal for a new writer: finds out how far it reaches, and cuts off what a crash left.
 //!
-//! Invariants: recovery makes the end of the journal durable before any reader or writer relies on it. Only two things
-//! are ever cut off: data that was never durable, and damage at the end if the caller can get that data again. Only the
-//! newest segment with frames is read, because it begins with the position of each partition. Readers report older
-//! damage.
+//! Invariants: recovery makes the end of the journal durable before any reader or writer relies on it. Recovery cuts
+//! off only data that was never durable, or damage at the end if the caller can get that data again. It reads only the
+//! newest segment that has frames, because every segment begins with the positions of all partitions. Damage in older
+//! segments is left for readers to report.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ pub struct Recovered {
     /// The sequence of the last frame; 0 if there is none.
     pub last: u64,
     /// The position that each partition has reached. Normally the mark file shows whether frames are missing at the
-    /// journal's end. If a power loss destroyed that file, the only way to tell is to compare these positions with
-    /// those released at the source.
+    /// journal's end. If a power loss destroyed that file, only these positions can show it: frames are missing if the
+    /// source has released a later position.
     pub reached: Checkpoint,
     /// The interrupted write that recovery has removed from the end. That data was never durable.
     pub cut: Option<TornTail>,
@@ -123,8 +123,9 @@ fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes the end of the newest segment durable before any reader sees it, because it may have been written after the
-/// last known fsync. Older segments are durable: a segment gets its name only when everything before it is durable.
+/// Makes the end of the newest segment durable before any reader sees it: the previous writer may have stopped before
+/// its fsync. Older segments need no sync, because a writer gives a segment its name only when all earlier segments are
+/// durable.
 fn sync_end(disk: &dyn Disk) -> Result<()> {
     let Some(newest) = segments(disk)?.pop() else { return Ok(()) };
     let name = segment_name(newest);

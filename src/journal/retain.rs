@@ -1,8 +1,8 @@
 //! Retention: limits a journal by size and age, and never silently removes what is still needed.
 //!
 //! Invariant: retention removes whole segments, one at a time, the oldest first. So the remaining segments are
-//! contiguous. Retention keeps what registered readers need. It also keeps the snapshot that restores the oldest
-//! instant within the age limit. If the journal is too large, it keeps the newest snapshot instead. [`Retained`]
+//! contiguous. Retention keeps what registered readers need. Retention also keeps a snapshot old enough to restore any
+//! instant within the age limit. If the journal is too large, retention protects only the newest snapshot. [`Retained`]
 //! reports which readers and snapshots need segments beyond the limits. A reader is *outrun* when retention removes
 //! frames that the reader needs. That happens only if [`Retention::outrun`] allows it. Retention then records which
 //! readers are outrun before it removes anything.
@@ -23,8 +23,7 @@ pub struct Retention {
     pub bytes: u64,
     /// The age at which segments are removed, in microseconds.
     pub age: Micros,
-    /// If the journal is larger than `bytes`: whether retention may remove segments that snapshots or readers still
-    /// need.
+    /// Which data retention may remove when the journal exceeds `bytes`, even though snapshots or readers need it.
     pub outrun: Eviction,
 }
 
@@ -143,8 +142,8 @@ impl Writer {
         Ok(done)
     }
 
-    /// Returns those of the `partitions` that had ended before the oldest remaining frame. No frame mentions them any
-    /// more, so a reader that forgets them will not meet them again.
+    /// Filters `partitions`: keeps those that ended before the journal's oldest frame. No frame mentions such a
+    /// partition any more, so readers can safely forget it.
     ///
     /// # Errors
     /// Corrupt, when the beginning of the oldest segment is damaged; Config, when the disk fails.
@@ -192,8 +191,8 @@ pub fn clear(disk: &dyn Disk) -> Result<()> {
     disk.sync_names().map_err(failed)
 }
 
-/// Returns the segments that retention may remove: all before the newest one with durable frames. Also returns the size
-/// of all segments in bytes.
+/// Returns the segments that retention may remove, and the size of the whole journal in bytes. A segment may be removed
+/// only if a later segment has a durable frame.
 fn closed(disk: &dyn Disk, durable: u64) -> Result<(Vec<ClosedSegment>, u64)> {
     let all = segments(disk)?;
     let (mut found, mut sum) = (Vec::new(), 0);
@@ -220,7 +219,7 @@ fn as_of(snapshots: &[Snapshot], instant: Micros) -> Option<&Snapshot> {
     snapshots.iter().rev().find(old).or(snapshots.first())
 }
 
-/// Returns those of the `readers` and the `snapshot` that need a frame before `next`.
+/// Returns each reader that needs a frame before the frame `next`. Includes `snapshot` if it needs such a frame too.
 fn holders(readers: &[Cursor], snapshot: Option<&Snapshot>, next: u64) -> Vec<Held> {
     let readers = readers.iter().map(|reader| (Holder::Reader(reader.name.clone()), reader.sequence));
     let snapshot = snapshot.map(|snapshot| (Holder::Snapshot(snapshot.id), snapshot.began));

@@ -1,9 +1,9 @@
 //! Positions a reader in a journal: by sequence, position, checkpoint or time.
 //!
-//! The format itself is the index, so no index file can be out of date. Segments are named by sequence. The first
-//! record of each segment holds the position of each partition and the latest commit time so far. Frames hold their
-//! times unencrypted. Invariant: if the target does not exist, a seek fails and never falls back to the beginning or
-//! the end.
+//! There is no index file that could be out of date: a seek uses the segments themselves. A segment is named by its
+//! first frame's sequence. The first record of each segment holds the position of each partition and the latest commit
+//! time so far. Frames hold their times unencrypted. Invariant: if the target does not exist, a seek fails and never
+//! falls back to the beginning or the end.
 
 use std::sync::Arc;
 
@@ -121,8 +121,8 @@ impl Reader {
         Err(lost("the journal begins after that checkpoint"))
     }
 
-    /// Creates a reader that resumes after a consumer's checkpoint `from`. To shorten the search, starts at `point`,
-    /// where the same consumer stopped reading earlier. Ignores `point` if it is after `from`.
+    /// Creates a reader that resumes after a consumer's checkpoint `from`. `point` is where this consumer stopped
+    /// reading earlier. The search starts there to save time, unless `point` is after `from`.
     ///
     /// # Errors
     /// As [`Reader::at_checkpoint`].
@@ -188,9 +188,9 @@ impl Reader {
         Self::at_beginning(disk, keys)
     }
 
-    /// Skips records until `wanted` accepts one, which the next read then returns. Returns `None` if it found such a
-    /// record. Otherwise stops after the frame `through` or at the journal's end, and returns [`Fetched::End`] or
-    /// [`Fetched::Torn`].
+    /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
+    /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
+    /// [`Fetched::End`] or [`Fetched::Torn`].
     pub(super) fn skip_until(
         &mut self,
         through: u64,
@@ -210,9 +210,9 @@ impl Reader {
     }
 }
 
-/// Returns whether a segment begins after the consumer's checkpoint `from` in any partition. `reached` holds the
-/// positions at the start of the segment, and `end` those at the end of the journal. Ignores an ended partition that
-/// both `from` and `end` have forgotten. That is safe, because the journal forgets a partition only when no frame
+/// Returns whether a consumer at the checkpoint `from` would miss changes if it started at a given segment. `reached`
+/// is the checkpoint at the segment's start, and `end` the checkpoint at the journal's end. Ignores an ended partition
+/// that neither `from` nor `end` lists. That is safe, because the journal forgets a partition only when no frame
 /// mentions it any more.
 fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
     reached.iter().any(|(partition, position)| {
@@ -255,9 +255,9 @@ pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
     Ok(state.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
 }
 
-/// Two equivalent positions of a partition: the source committed nothing between them. The journal holds the earlier
-/// one, and only a consumer has the later one. The fields are: partition, the journal's position, the consumer's
-/// position.
+/// Two equivalent positions of a partition: the source committed nothing between them. The journal recorded the earlier
+/// position, and a consumer's checkpoint has the later position. The fields are: partition, the journal's position, the
+/// consumer's position.
 pub type Alias = (PartitionId, Position, Position);
 
 /// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the

@@ -1,9 +1,10 @@
 //! Reads the frames of one segment, and decides what a broken frame means.
 //!
-//! Invariant: a frame is returned only if all its checksums are right, its sequence is the next one, and it can be
-//! opened. Anything else is the end, a torn tail, or damage. A torn tail is a write that a crash cut short: nothing
-//! after it was ever durable. Damage is an error with the segment's name, the offset and the sequence. A writer may be
-//! appending. So before the reader reports an end or damage, it lists the segments and reads the offset again.
+//! Invariant: a frame is returned only if all its checksums are right, its sequence is the next one, and its payload
+//! can be decoded. Anything else is the end, a torn tail, or damage. A torn tail is a write that a crash cut short:
+//! nothing after it was ever durable. Damage is an error with the segment's name, the offset and the sequence. A writer
+//! may append during a read. So before the reader reports an end or damage, it lists the segments again and retries at
+//! the same offset.
 
 use super::crypt::Keys;
 use super::files::{Disk, DiskFile};
@@ -170,7 +171,8 @@ impl Segment {
         self.file.length().map_err(|error| unreadable(&self.name, error))
     }
 
-    /// Decides what a broken frame at the end of the journal means: damage if it was durable once, else a torn tail.
+    /// Classifies a broken frame at the end of the journal. If a later frame's head says that the broken frame was
+    /// durable, this is damage. Otherwise it is a torn tail: a write that a crash cut short.
     fn classify_broken_frame(&mut self) -> Result<Found> {
         let length = self.file_length()?;
         // Read the bytes from the file again: opening a frame has decrypted them in memory.

@@ -1,10 +1,9 @@
 //! Appends to a journal. Many callers may append at once, and one fsync makes all waiting data durable.
 //!
 //! Invariant: every frame up to [`Writer::durable`] survives a power loss. To make its data durable, a caller writes to
-//! the disk itself, or waits for the caller that is writing. Each write includes everything that was appended during
-//! the previous one. New frames are made while others are being written. Each writer begins a new segment, and
-//! continues the sequence numbers of the last one. The functions block: do not call them from an async task. They start
-//! no thread and read no clock.
+//! the disk itself, or waits for the caller that is writing. Callers can append during a write, and the next write
+//! includes all of that data (group commit). A newly opened writer begins a new segment, and continues the journal's
+//! sequence numbers. The functions block: do not call them from an async task. They start no thread and read no clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,7 +48,7 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Age at which a segment is closed, in microseconds.
     pub segment_age: Micros,
-    /// Size of a frame's records at which the frame is closed, in bytes. Each frame is checked, packed and decrypted as
+    /// The writer closes a frame when its records reach this many bytes. Each frame is checked, packed and decrypted as
     /// a whole. A reader holds a frame in memory twice.
     pub frame_bytes: usize,
     /// Size of the write buffer in bytes; one batch may exceed it. While the buffer is full, the writer refuses new
@@ -280,8 +279,8 @@ impl Writer {
         Ok(self.durable())
     }
 
-    /// Syncs all appended frames, and the mark file, which names the last frame. So the next process can detect missing
-    /// frames even after a power loss. Returns the last durable sequence.
+    /// Syncs all appended frames, and then the mark file. That file records the last frame's sequence, so that the next
+    /// process can detect missing frames even after a power loss. Returns the last durable sequence.
     ///
     /// # Errors
     /// As [`Writer::commit`].

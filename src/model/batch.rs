@@ -7,7 +7,7 @@
 //! **Positions.** The *marks* of a batch are the positions from which the source can resume: the ends of its
 //! transactions. A change between two marks gets its position in one of three ways:
 //!
-//! - [`Steps::Ordinal`]: the mark before it, and a count.
+//! - [`Steps::Ordinal`]: the previous mark, plus the number of changes since that mark.
 //! - [`Steps::Key`], for a snapshot, where a second read need not return the same rows: the change's own key.
 //! - [`Steps::Cursor`], for a snapshot in another order: another encoding of the key, whose bytes grow in the order of
 //!   the scan.
@@ -28,8 +28,8 @@ use crate::model::{Micros, PartitionId, Position};
 pub enum Op {
     /// Sets the whole body of a key, whether or not the key existed.
     Put,
-    /// Sets part of a body. driftless takes the omitted parts from the *older image*: the row as it was before. If the
-    /// key changed, the older image is under `from`, and a delete of `from` follows the patch.
+    /// Sets part of a body. The other parts keep their values from the *older image*: the row before this change. If
+    /// the patch changes the key, [`Row::from`] is the old key, and a delete of the old key follows the patch.
     Patch,
     /// Removes a key. Harmless if the key does not exist.
     Delete,
@@ -149,8 +149,8 @@ pub struct Buffers {
     arena: Vec<u8>,
     changes: Vec<Change>,
     marks: Vec<Mark>,
-    /// If a mark follows another one with no change between them, [`Batch::mark`] only moves the first one forward.
-    /// This list has the index of each moved mark, and its original position: the end of a source transaction.
+    /// The index and the original position of each mark that was moved forward. [`Batch::mark`] moves the last mark,
+    /// instead of adding a mark, if no change came in between. The original position is where a transaction ended.
     ends: Vec<(usize, Position)>,
     tables: Vec<Arc<Table>>,
 }
@@ -288,8 +288,8 @@ impl Batch {
         }
     }
 
-    /// Returns the end position of the last source transaction up to the mark with the index `mark`. This is the mark's
-    /// own position, unless the mark was moved forward because the source was idle after that transaction.
+    /// Returns where the last source transaction before a mark ended. `mark` is an index into [`Batch::marks`]. Usually
+    /// the result is the mark's position. It is earlier if the source then went idle and the mark was moved forward.
     pub fn end_before(&self, mark: usize) -> &Position {
         let ends = &self.buffers.ends;
         let moved = ends.binary_search_by_key(&mark, |(moved, _)| *moved);
@@ -319,7 +319,7 @@ impl Batch {
         self.buffers.changes.is_empty()
     }
 
-    /// Returns the size of the arena in bytes, without the fixed size of each change.
+    /// Returns the size in bytes of the arena, which holds the keys and bodies. The [`Change`] structs do not count.
     pub fn bytes(&self) -> usize {
         self.buffers.arena.len()
     }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use crate::model::batch::Span;
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Row};
 
-/// An ordered selection of changes from batches. When a sink gets it, each key occurs once. Bodies stay in their
-/// batches; only translated or completed bodies are stored in this struct's own arena.
+/// An ordered selection of changes from batches. By the time a sink gets it, each key occurs only once. Bodies are not
+/// copied out of their batches. This struct stores only rewritten bodies: those converted for another backend, and
+/// patches merged with their rows.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     batches: Vec<Arc<Batch>>,
@@ -139,8 +140,8 @@ pub struct Commit {
     pub number: u64,
     /// The changes of the commit, except those that were staged before.
     pub changes: Changes,
-    /// Partitions that the lane removes from its record *before* it writes `upto`. Examples are closed partitions and,
-    /// after a gap, all positions from before it.
+    /// Partitions that the lane removes from its record *before* it writes `upto`. Examples are closed partitions, and
+    /// partitions whose positions a gap has made obsolete.
     pub forget: Vec<PartitionId>,
     /// The partitions that advance, with their new positions.
     pub upto: Checkpoint,

@@ -6,7 +6,7 @@ use std::fmt;
 use crate::model::{PartitionId, Position, StreamMark};
 
 /// Maps partitions to positions. In a sink, everything at or before these positions is durable. In the head of a
-/// source, everything at or before them exists. A partition that is missing is at its start.
+/// source, the positions say how far the source has written. A partition that is missing is at its start.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Checkpoint(BTreeMap<PartitionId, Position>);
 
@@ -42,7 +42,7 @@ impl Checkpoint {
         self.0.retain(|partition, _| keep(partition));
     }
 
-    /// Returns only the partitions of the source, without the marks of the engine.
+    /// Returns only the source's partitions, without the engine's own entries, whose names begin with `!`.
     pub fn tail(&self) -> Self {
         self.iter().filter(|(name, _)| !name.is_engine()).map(|(name, at)| (name.clone(), at.clone())).collect()
     }
@@ -52,8 +52,9 @@ impl Checkpoint {
         other.0.iter().all(|(partition, position)| self.get(partition) >= position)
     }
 
-    /// Like [`Checkpoint::covers`], but ignores closed partitions of `other` that `self` does not list. `self` may have
-    /// finished such a partition and removed it. The positions in the child partitions then show how far `self` is.
+    /// Like [`Checkpoint::covers`], but skips a partition if it has ended in `other` and is missing from `self`. `self`
+    /// may have finished and then forgotten that partition. The positions in the child partitions then show how far
+    /// `self` is.
     pub fn covers_open_partitions(&self, other: &Self) -> bool {
         other.0.iter().all(|(partition, position)| {
             self.get(partition) >= position || (*position == Position::End && !self.names(partition))
@@ -74,7 +75,7 @@ impl Checkpoint {
         met
     }
 
-    /// Returns the marks of the engine, with their positions.
+    /// Returns the entries that the engine has added to this checkpoint, with their positions.
     pub fn marks(&self) -> impl Iterator<Item = (StreamMark<'_>, &Position)> {
         self.0.iter().filter_map(|(partition, position)| Some((StreamMark::of(partition)?, position)))
     }

@@ -33,7 +33,7 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// Identifies the owner of a stream, by an id that is stored in `state_dir` under a file lock. After a restart the same
+/// The id of a stream's owner. A process stores its id in `state_dir`, guarded by a file lock. After a restart the same
 /// owner may claim the stream at once. Any other owner waits until the stream's record has not changed for ten seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner(pub String);
@@ -63,16 +63,16 @@ pub struct Claim {
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::Fault::Fenced`].
     pub seen_epoch: Option<u64>,
-    /// Set if the claim requires an idle owner: the number of the lane's last commit, as `Sink::inspect` returned it.
-    /// If the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
+    /// The number of the lane's last commit, as `Sink::inspect` returned it. Set it to claim the lane only if the
+    /// current owner is idle: if the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
     pub seen_commit: Option<u64>,
-    /// Whether the destination held data that this stream did not write (`force: true`). Then another program may own
-    /// the keys that only the destination has. After one claim has set this flag, it stays set in the sink's record.
+    /// Whether the destination held data that this stream did not write (`force: true`). If so, keys that are not in
+    /// the source may belong to another program. After one claim has set this flag, it stays set in the sink's record.
     pub foreign: bool,
 }
 
 impl fmt::Display for Claim {
-    /// Writes the attempt for an error message, without the leading "cannot".
+    /// Writes a phrase such as "claim lane 0 of stream a", which follows "cannot" in error messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "claim lane {} of stream {}", self.lane, self.stream)
     }

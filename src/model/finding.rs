@@ -34,7 +34,7 @@ pub struct Unseen {
     pub what: String,
     /// What to do about it; empty if no advice is known.
     pub advice: String,
-    /// Number of rows that a separate check of this data found different.
+    /// Number of rows that differ, if a separate check has compared this data; otherwise 0.
     pub rows: u64,
     /// Whether the configuration asks to copy this data. If so, `verify` does not report the copy as equal.
     pub is_requested: bool,

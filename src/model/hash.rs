@@ -1,4 +1,4 @@
-//! The hash that assigns keys to slices, and partitions to a sink's records.
+//! A stable hash. It decides which slice of a topic holds a key, and which record of a sink holds a partition.
 
 /// Returns the bucket, out of `count`, that holds `bytes`. `count` is at least 1.
 ///

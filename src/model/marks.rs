@@ -27,7 +27,8 @@ use std::fmt;
 
 use crate::model::{Checkpoint, PartitionId, Position};
 
-/// Identifies a walk: a scan of one store from end to end. The number is that of its generation or `clone` run.
+/// Identifies a walk: a scan of one store from end to end. Each variant holds a number, which counts the generations
+/// (the first copy and each resync) or the runs of `clone`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkId {
     /// The scan of the source in a first copy or a resync.
@@ -52,7 +53,7 @@ pub enum StreamMark<'a> {
     Loaded,
     /// The hash of the copy's scope.
     Scope(&'a str),
-    /// The id of a table that the copy covers. One extra mark with an empty id says that every copied table has a mark.
+    /// The id of a table that the copy covers. An extra mark with an empty id says that all tables are listed.
     Table(&'a str),
     /// A closed partition that the lanes are removing from their checkpoints.
     Ended(&'a str),

@@ -25,8 +25,8 @@ impl PartitionId {
         &self.0
     }
 
-    /// Returns whether this is a `!repair` partition. Lanes save no positions in it: after a restart, the engine
-    /// repeats the comparison that found the repairs.
+    /// Returns whether this is a `!repair` partition. Lanes save no positions for such a partition: after a restart,
+    /// the engine compares again to find the rows that need repair.
     pub fn is_unrecorded(&self) -> bool {
         self.0.starts_with("!repair")
     }

@@ -1,9 +1,10 @@
 //! The mark that `promote` leaves at a destination. From then on a cluster may use that store, so driftless no longer
 //! writes to it.
 //!
-//! The mark is the record of a stream whose name no pipeline can have, so that every sink can store it. Its scope holds
-//! the time and the receipt. If the cluster later moves to another store, the promoted store can become a copy again,
-//! and its mark has *ended*. driftless also ignores a mark if the source has a later one.
+//! The mark is stored as an ordinary stream record under a reserved name, so every sink can store it. The record's
+//! scope holds the time and the result of the promotion. If the cluster later moves to another store, the mark *ends*,
+//! and the first store can become a copy again. driftless also ignores a destination's mark if the source was promoted
+//! later.
 
 use crate::model::{Micros, Scope, StreamId, StreamRecord};
 
@@ -23,8 +24,8 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// Returns the mark for a store that was promoted earlier, and whose cluster has since moved to another store. `at`
-    /// is when that other store was promoted.
+    /// Returns a mark that is no longer in force, so that driftless may write to the store again. `at` is the time of
+    /// the latest known promotion, usually of the store to which the cluster has moved.
     pub fn ended(at: Micros) -> Self {
         Self { at, receipt: String::new() }
     }

@@ -4,7 +4,8 @@
 //! So driftless shows only components that name a class of items, and a hash of the key. The hash tells two keys apart,
 //! and is the same in every command.
 
-/// Second components of keys that are safe to show, because they name a class of items. Any other may be a secret.
+/// Words that are safe to show as a key's second component, because they name a class of items. Any other second
+/// component may be a secret.
 const KINDS: [&str; 9] = ["connection", "connectors", "db", "default", "host", "jwt", "sessions", "tokens", "users"];
 
 /// Returns the text that shows `key` without its secrets. `table` is empty in key-value layouts.
@@ -22,8 +23,8 @@ pub fn shown(table: &str, key: &[u8]) -> String {
     }
 }
 
-/// Returns the first component of a key with its slashes. Returns `None` if nothing follows it, or if it does not look
-/// like the name of a class of items.
+/// Returns the first component of a key with both slashes: `/nodes/` for `/nodes/a`. Returns `None` if a slash is
+/// missing, or if the component does not look like the name of a class of items.
 pub fn family(key: &[u8]) -> Option<&str> {
     let end = 1 + key.strip_prefix(b"/")?.iter().position(|byte| *byte == b'/')?;
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');

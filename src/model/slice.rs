@@ -1,7 +1,7 @@
-//! A slice of the keys: those that one partition of a topic holds.
+//! A *slice* is the set of keys that one partition of a Kafka topic holds.
 //!
-//! A pipeline that applies a topic has one stream for each slice. These streams are *siblings*. They write to the same
-//! destination, but never to the same key.
+//! A pipeline that reads from a topic has one stream for each slice. These streams are *siblings*. They write to the
+//! same destination, but never to the same key.
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ impl Slice {
         format!("{pipeline}@{}", self.index)
     }
 
-    /// Returns the configured name of the pipeline that has the stream `stream`. Siblings have the same one.
+    /// Returns the name of the pipeline to which `stream` belongs: the part before any `@`.
     pub fn pipeline(stream: &str) -> &str {
         stream.split_once('@').map_or(stream, |(pipeline, _)| pipeline)
     }
@@ -57,8 +57,8 @@ pub enum Assignment {
     Ours,
     /// Another process.
     Theirs,
-    /// Unknown, because the group has not answered; holds the reason. A running stream continues: the destination
-    /// fences it if another process takes over.
+    /// The consumer group has not answered; the text says why. A running stream may safely continue: if another process
+    /// takes over, the destination refuses this process's commits.
     Unknown(String),
     /// This process has left the group.
     Left,

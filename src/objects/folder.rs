@@ -27,7 +27,8 @@ use crate::source::Fut;
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
 /// page.
 const PAGE: usize = 20_000;
-/// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
+/// How long a file must be unchanged before it counts as finished. There is no other sign, because Teleport writes
+/// without a temporary name.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// LIMIT: age after which an unfinished file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
@@ -46,7 +47,7 @@ impl Folder {
         Self { root: root.to_owned(), layout }
     }
 
-    /// Runs `work` on a thread that may block. An error says that `verb` failed for the file `name`.
+    /// Runs `work` on a thread that may block. `work` gets the path of `name`. Errors read "cannot `verb` …".
     pub(super) fn blocking<T: Send + 'static>(
         &self,
         verb: &str,
@@ -177,7 +178,7 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
-/// Changes the kind of a `NotFound` error, so that [`Folder::blocking`] reports it as [`Fault::PositionLost`].
+/// Converts a `NotFound` error into an error that [`Folder::blocking`] reports as [`Fault::PositionLost`].
 fn gone(error: io::Error, what: &str) -> io::Error {
     if error.kind() == ErrorKind::NotFound { io::Error::new(ErrorKind::StaleNetworkFileHandle, what) } else { error }
 }

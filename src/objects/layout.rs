@@ -50,7 +50,8 @@ impl Layout {
     }
 
     /// Returns the *group* of `name`: `<session>.` for recordings, otherwise the whole name. All stores list groups in
-    /// the same order, but not the objects within a group: Azure omits `.tar`, so it lists a recording first.
+    /// the same order. Within a group the order can differ: names in Azure lack `.tar`, so there the recording comes
+    /// before the session's other files.
     pub fn group(self, name: &str) -> &str {
         match name.find('.') {
             Some(dot) if self == Self::Recordings => &name[..=dot],
@@ -65,7 +66,8 @@ pub fn is_portable(name: &str) -> bool {
     name.split('/').all(is_plain) && !name.contains(|c: char| c.is_control())
 }
 
-/// Returns whether `text` can be the id of a session. An empty or short text would select many recordings.
+/// Returns whether `text` can be the id of a session. Refuses a short text: as a prefix of names, it would match many
+/// recordings.
 pub fn is_session(text: &str) -> bool {
     (16..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }

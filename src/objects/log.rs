@@ -46,8 +46,8 @@ enum Step {
 pub struct Logs {
     source: Folder,
     sink: Folder,
-    /// For each file whose copy is up to date: the source file's [`Object::tag`] at the last check, and the `N` in the
-    /// copy's `.fork-N` (0 for the first copy).
+    /// The files whose copies are up to date, by name. Each value holds the source file's [`Object::tag`] at the last
+    /// check, and the copy's fork number: `N` for `.fork-N`, 0 for the first copy.
     equal: HashMap<String, (String, usize)>,
     /// When `equal` was last emptied.
     emptied: Instant,
@@ -75,7 +75,7 @@ impl Logs {
         self.source.blocking("read", &file.name, |_, path| no_follow().open(path).map(Arc::new)).await
     }
 
-    /// Appends all new whole lines to the copies, and calls `appended` with them.
+    /// Appends all new whole lines to the copies, and passes those lines to `appended`.
     ///
     /// # Errors
     /// If a file cannot be read or written. The pass still copies all other files.

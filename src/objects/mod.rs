@@ -1,7 +1,7 @@
 //! Copies objects: session recordings, Athena's Parquet files and audit log files, between buckets and folders.
 //!
-//! An object has a name and never changes. So its copy needs no lanes, checkpoints or claims. A *pass* lists both sides
-//! and creates the objects that the destination lacks.
+//! An object has a name and never changes. So copying objects needs no lanes, checkpoints or claims. A *pass* lists
+//! both sides and creates the objects that the destination lacks.
 //!
 //! Invariant: driftless never replaces or removes an object that the destination had. So any number of passes may run
 //! at once, or end at any moment.

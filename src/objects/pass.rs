@@ -51,7 +51,7 @@ impl Count {
 pub struct Tally {
     /// The objects of the source.
     pub listed: Count,
-    /// Objects that the destination lacked. A pass counts them once it has copied them; a comparison only counts them.
+    /// Objects that the destination lacked. A pass counts an object here only after it has copied the object.
     pub missing: Count,
     /// Objects whose copy differs. driftless does not replace these copies.
     pub different: Count,
@@ -85,9 +85,9 @@ impl Tally {
 #[derive(Default)]
 struct Copies {
     running: JoinSet<(u64, Object, Result<Outcome>)>,
-    /// For each running copy, by its number in the listing: the name of the previous object.
+    /// The running copies. Maps an object's number in the listing to the name of the object listed before it.
     open: BTreeMap<u64, String>,
-    /// The earliest copy that failed: its number, the name of the previous object, and the error.
+    /// The first object in the listing whose copy failed: its number, the name listed before it, and the error.
     failed: Option<(u64, String, Error)>,
     failures_in_a_row: u32,
 }

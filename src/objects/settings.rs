@@ -15,7 +15,8 @@ pub const TYPE: &str = "objects";
 
 const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
 
-/// The options of a URI that driftless uses, or that do not affect a copy. For any other option the user gets a note.
+/// The known options of a URI: driftless uses them, or they do not affect a copy. driftless tells the user that it
+/// ignores any other option.
 const OPTIONS: [&str; 13] = [
     "complete_initiators",
     "credentialsPath",
@@ -137,8 +138,8 @@ impl Settings {
     /// Parses a URI. Ignores options that only Teleport needs.
     ///
     /// # Errors
-    /// A phrase that follows the key's name in a message, such as "must have an absolute path". It never quotes the
-    /// URI.
+    /// A phrase such as "must have an absolute path", which the caller puts after the name of the configuration key.
+    /// The phrase never quotes the URI.
     pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
         let parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
         if parts.scheme != "file" && !is_host(parts.host) {

@@ -279,8 +279,8 @@ fn sha256(bytes: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, bytes))
 }
 
-/// Appends a line to `record`, the file that records an upload. After an error, such as a full disk, removes the file.
-/// Only the line number identifies a part, so a missing line would shift all later parts.
+/// Appends a line to `record`, the file that records an upload. If the write fails, removes the file: parts are
+/// identified by line number, so after a missing line all later parts would get wrong numbers.
 fn append(record: &Path, line: &impl Serialize) {
     let line = serde_json::to_string(line).expect("a record is plain data") + "\n";
     let file = std::fs::OpenOptions::new().append(true).create(true).mode(0o600).open(record);

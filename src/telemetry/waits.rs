@@ -22,8 +22,8 @@ static WAITS: Mutex<Waits> = Mutex::new(Waits { next: 0, open: BTreeMap::new() }
 
 struct Waits {
     next: u64,
-    /// The waits in progress, by number. A stream's waits are nested, so its newest wait is the cause of the older
-    /// ones.
+    /// The waits in progress, by number. The waits of one stream are nested like calls, so the newest wait is what
+    /// blocks the older waits.
     open: BTreeMap<u64, Wait>,
 }
 
@@ -86,7 +86,7 @@ impl Drop for Waiting {
     }
 }
 
-/// Runs `work`, and registers that it waits for `what`.
+/// Runs `work`, and registers a wait with the description `what` until `work` ends.
 pub async fn waiting<T>(what: impl Into<Cow<'static, str>>, work: impl Future<Output = T>) -> T {
     let _waits = Waiting::on(what);
     work.await

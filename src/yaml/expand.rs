@@ -1,8 +1,8 @@
 //! Expands `${NAME}` and `${file:/path}` in values, so that the configuration file need not contain secrets.
 //!
-//! Only values are expanded, never keys. They are expanded once, so a password may contain `${`. `$${` is a plain `${`.
-//! A `$` before any other character is a plain `$`, because connection strings contain it. A variable that is not set
-//! is an error: a typing error must not become an empty password.
+//! Only values are expanded, never keys. Inserted text is not expanded again, so an inserted password may contain `${`.
+//! Write `$${` for a literal `${`. A `$` before any other character is a plain `$`, because connection strings contain
+//! it. A variable that is not set is an error: a typing error must not become an empty password.
 
 use std::path::Path;
 
@@ -17,8 +17,8 @@ pub trait Environment {
 /// The environment and files of this process.
 pub struct Process;
 
-/// LIMIT: size of the configuration and of files in `${file:…}`. Both have a few KiB. A wrong path to a database or a
-/// device must not fill the memory.
+/// LIMIT: size in bytes of the configuration file, and of each file in `${file:…}`. Real ones have a few KiB. The limit
+/// protects the memory if a path points to a database or a device by mistake.
 pub(crate) const MAX_FILE: u64 = 1 << 20;
 
 impl Environment for Process {

@@ -8,7 +8,7 @@ use crate::yaml::expand::{Process, expand};
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     text: String,
-    /// The text with its `${file:…}` references, if it has any.
+    /// The text before expansion, if it contains a `${file:…}` reference; otherwise `None`.
     template: Option<String>,
 }
 

@@ -39,7 +39,7 @@ impl Context<'_> {
 /// One map of the configuration file.
 pub(crate) struct Section<'a> {
     pub(crate) context: &'a Context<'a>,
-    /// Where the section is, for errors: empty at the top, otherwise such as `` in `src` ``.
+    /// The words that locate this section in error messages, such as `` in `src` ``. Empty for the top level.
     location: String,
     /// The line on which the section begins.
     pub(crate) line: u64,
@@ -125,9 +125,9 @@ impl<'a> Section<'a> {
         expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
     }
 
-    /// Reads the value of `key` with `parse`, which returns `None` for an invalid value. `is_allowed` says which types
-    /// besides text are accepted; such a value is first converted to text. `expected` describes a valid value, for
-    /// errors.
+    /// Reads the value of `key` with `parse`, which returns `None` for an invalid value. `parse` takes text. A value of
+    /// another type is converted to text if `is_allowed` accepts it, and is an error otherwise. `expected` describes a
+    /// valid value, for errors.
     fn parsed<T>(
         &self,
         key: &'static str,
@@ -333,7 +333,7 @@ impl<'a> Section<'a> {
 
 const TEXT: &str = "text";
 
-/// The end of the error for `key:value` without a space, and for other text that is not a key.
+/// The end of the error message for a malformed key, such as `key:value` without a space after the colon.
 const MISSING_SPACE: &str = "is not followed by a colon and a space, so YAML reads its value as part of the key";
 
 /// A single value: not a list and not a map.

@@ -5,10 +5,10 @@
 //! the rest: what a claim changes, which stream may write to a [`Target`], which commit comes next, and when to try
 //! again.
 //!
-//! Invariant: the transaction of a claim fails if another process has changed anything on which [`Takeover`] depends:
+//! Invariant: a claim's transaction fails if another process has changed anything that the [`Takeover`] is based on:
 //! - the record of the stream, which each claim writes;
 //! - the records of the other streams, when a stream begins;
-//! - the lane's commit number, if the lane may be taken only from an idle owner;
+//! - the lane's commit number, if the claim requires that the lane's current owner is idle;
 //! - the epochs and commit numbers of all lanes, if the claim divides the keys among new lanes.
 //!
 //! After such a failure, the claim reads the records again and decides again.
@@ -106,7 +106,7 @@ pub trait Records: Send + Sync + 'static {
         proof: Option<Self::Proof>,
     ) -> impl Future<Output = Result<Option<Claimed<Self::Lane>>>> + Send;
 
-    /// Raises the heartbeat counter of the lane `lane`. `stored` has the lane's record.
+    /// Increments the heartbeat counter of `lane`. `stored` holds the stream's records as they were read.
     fn heartbeat(
         &self,
         stream: &StreamId,

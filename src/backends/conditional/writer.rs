@@ -2,7 +2,8 @@
 //!
 //! So commits are applied in the order of their numbers, whatever order they arrive in, and a late duplicate changes
 //! nothing. That is why the next commit may be sent before the store has answered the previous one. If a commit arrives
-//! before the previous one, the store refuses it. This module sends it again after the previous commit was applied.
+//! before the previous one, the store refuses the early commit. This module resends it once the previous commit is
+//! applied.
 //!
 //! If the answer to a commit is lost, this module does not retry. The caller decides.
 
@@ -46,7 +47,7 @@ pub trait Lane: Send + Sync + 'static {
     /// Computes the positions after `commit` from the positions `before` it.
     fn positions_after(&self, before: &Self::Positions, commit: &Commit) -> Self::Positions;
 
-    /// Sends a commit in one transaction. `positions` are those after the commit.
+    /// Sends a commit in one transaction. `positions` are the lane's positions after the commit.
     fn send(&self, commit: &Commit, positions: &Self::Positions) -> impl Future<Output = Result<Answer>> + Send;
 
     /// Reads the state of the lane from its record, and writes nothing. Never returns [`Answer::Applied`].
@@ -85,8 +86,8 @@ pub(super) fn start<R: Records>(records: &Arc<R>, claim: &Claim, claimed: Claime
 }
 
 impl<R: Records> ConditionalWriter<R> {
-    /// Computes the lane's positions after `commit` from those of the previous commit. Returns `None` if the writer no
-    /// longer has those, which means that `commit` is not the next one in the lane's order.
+    /// Computes the lane's positions after `commit`, starting from the positions of the previous commit. Returns `None`
+    /// if the writer does not have the previous commit's positions. In that case `commit` is out of order.
     fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as Lane>::Positions>> {
         let at = self.after.iter().position(|(number, _)| number + 1 == commit.number)?;
         self.after.truncate(at + 1);
@@ -130,8 +131,8 @@ impl<R: Records> Writer for ConditionalWriter<R> {
 }
 
 impl<R: Records> Shared<R> {
-    /// Sends a commit until it is applied or fails. `positions` are those after the commit. `before` tells whether the
-    /// previous commit was applied.
+    /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit; if they are
+    /// `None`, only reads the lane's state. `before` tells whether the previous commit was applied.
     async fn send_until_done(
         &self,
         commit: &Commit,

@@ -4,13 +4,13 @@
 //! unchanged. Otherwise a body is first converted to an [`Item`], the form that all backends share.
 //!
 //! How a row of the source is compared with a row of the sink:
-//! - *Expiry* is compared in the coarser unit of the two sides. A time between two units is rounded up, never dropped.
-//!   Times from etcd's leases are inexact, so they may differ by some seconds (`Codec::slack`).
+//! - *Expiry* is compared in the coarser unit of the two sides. An expiry time is rounded up to that unit, never
+//!   dropped. Times from etcd's leases are inexact, so they may differ by some seconds (`Codec::slack`).
 //! - *Revisions* are compared if the sink can hold the source's revision unchanged. Two blank revisions are equal,
 //!   however each backend writes them.
-//! - An expired item counts as absent on either side: driftless never writes it, and deletes the sink's copy. The same
-//!   happens to an item of the source that the sink cannot hold. etcd and DynamoDB cannot hold an item that is too
-//!   large. etcd also cannot hold an item with an empty value, because Teleport could not read it there.
+//! - An expired item counts as absent on either side: driftless never writes it, and deletes the sink's copy. An item
+//!   that the sink cannot hold counts as absent, too. etcd and DynamoDB cannot hold an item that is too large. etcd
+//!   also cannot hold an item with an empty value, because Teleport could not read it there.
 //!
 //! Filters run before the conversion. They leave out, rename or mask rows. To look into a backend's bodies, they use
 //! [`bodies`]. Pure: the caller passes the time.
@@ -28,8 +28,8 @@ use crate::model::{Backend, Item, Layout, Micros, Row};
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
 
-/// LIMIT: size in bytes up to which a body needs no size check, if source and sink have the same backend. Such a body
-/// always fits.
+/// LIMIT: if source and sink have the same backend, a body of up to this many bytes always fits. Its size is not
+/// checked.
 const SMALL_BODY: usize = 64 << 10;
 
 /// The year 2191, in nanoseconds since the Unix epoch. If one side is etcd, all expiries after this time count as
@@ -79,8 +79,8 @@ pub(crate) trait Codec: Bodies {
     /// Decodes the item in the body of `row`.
     fn item(&self, row: Row<'_>) -> Result<Item>;
 
-    /// Appends `item` to `out`, as a body of this backend. `row` is the row of the other backend that held the item.
-    /// `now` is the current time.
+    /// Encodes `item` as a body of this backend, and appends it to `out`. `row` is the other backend's row from which
+    /// `item` was decoded. `now` is the current time.
     fn encode(&self, row: Row<'_>, item: &Item, now: Micros, out: &mut Vec<u8>) -> Result<()>;
 
     fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool>;
@@ -111,7 +111,7 @@ pub(crate) trait Codec: Bodies {
         Ok(None)
     }
 
-    /// Returns by how many nanoseconds the sink's expiry may lag behind that of the source's `row`, in addition to
+    /// Returns how many nanoseconds earlier than the source's `row` the sink's copy may expire, in addition to
     /// [`Codec::slack`]. Above 0 only if the source can extend an expiry without reporting a change.
     fn expiry_lag(&self, _row: Row<'_>) -> Result<i128> {
         Ok(0)
@@ -120,9 +120,9 @@ pub(crate) trait Codec: Bodies {
     /// Whether the backend can store `revision` unchanged.
     fn holds_revision(&self, revision: &[u8]) -> bool;
 
-    /// Whether each stream from this backend sees only a slice of the keys, such as one partition of a topic. Only one
-    /// slice has the key with the Teleport cluster's id. So such a stream identifies its source by the store's id
-    /// instead.
+    /// Whether each stream from this backend sees only a slice of the keys, such as one partition of a topic. Such a
+    /// stream identifies its source by the store's id. It cannot use the Teleport cluster's id, because only one slice
+    /// holds the key with that id.
     fn is_sliced(&self) -> bool {
         false
     }
@@ -214,8 +214,8 @@ impl Converter for Items {
     }
 }
 
-/// Reads the heartbeat in `item`. Takes the expiry from the item's value if possible, because a store may round the
-/// item's own expiry.
+/// Reads an auth server's heartbeat from `item`. Prefers the expiry time in the item's JSON value, because a store may
+/// round the expiry time that it keeps for the item.
 fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
     let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
     let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();

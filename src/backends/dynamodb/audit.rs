@@ -1,8 +1,8 @@
 //! Converts the items of Teleport's audit table to events and back. Pure.
 //!
 //! An item's key is `SessionID` and `EventIndex`, but an event is identified by its time and a UUID. Invariant: an
-//! event keeps its id on the way through this table, and an item keeps its key on the way through another backend. So a
-//! copy in the reverse direction recognizes the events that its destination already has.
+//! event that is copied into this table and back keeps its id. An item that is copied to another backend and back keeps
+//! its key. So a copy in the reverse direction recognizes the events that its destination already has.
 //!
 //! | the event | its key | its id |
 //! |---|---|---|
@@ -43,7 +43,8 @@ const ORIGIN: &str = "DriftlessOrigin";
 /// Namespace of the hashes in ids and indexes.
 const HASHES: Uuid = Uuid::from_u128(0x4c0e_6b1a_52d7_4e89_a3f4_7d19_c8b2_065e);
 /// The lowest `EventIndex` that driftless derives from a hash. All such indexes are below 2^53, so they stay exact in a
-/// client that reads numbers as floats. Teleport's own indexes are far smaller, or are nanoseconds and far larger.
+/// client that reads numbers as floats. Teleport's own indexes lie outside this range: they are small numbers, or far
+/// larger timestamps in nanoseconds.
 const HASHED: i64 = 1 << 52;
 /// LIMIT: nested levels of maps and lists, set by DynamoDB.
 const DEPTH: u32 = 32;
@@ -183,8 +184,8 @@ fn id_of(session: &str, index: i64) -> Uuid {
     Uuid::from_bytes(bytes)
 }
 
-/// Returns the `EventIndex` of an event in a session. If [`id_of`] made the id, the id contains the index. Otherwise
-/// the index is a hash of the id.
+/// Returns the `EventIndex` of an event in a session. If [`id_of`] made `id`, extracts the index from `id`. Otherwise
+/// derives the index from a hash of `id` and `session`.
 fn index_of(session: &str, id: Uuid) -> i64 {
     let last = |id: Uuid| {
         let [.., a, _, b, c, d, e, f, g, h] = id.into_bytes();
@@ -236,7 +237,8 @@ fn map(members: &Map<String, Value>, depth: u32, numbers: &mut usize) -> Option<
     members.iter().map(member).collect::<Option<_>>().map(AttributeValue::M)
 }
 
-/// Converts JSON to an attribute, and counts its `numbers`. Returns `None` if DynamoDB would refuse the attribute.
+/// Converts JSON to an attribute. Increments `numbers` for each number in `value`. Returns `None` if DynamoDB would
+/// refuse the attribute.
 fn attribute(value: &Value, depth: u32, numbers: &mut usize) -> Option<AttributeValue> {
     if depth > DEPTH {
         return None;

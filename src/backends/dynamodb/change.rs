@@ -60,8 +60,8 @@ impl Change {
         self.conditions.push(format!("(attribute_not_exists({stream}) OR {short} IN ({}))", values.join(", ")));
     }
 
-    /// Returns the change as an action of a transaction on `table`. If a condition does not hold, the service returns
-    /// the item with its error.
+    /// Returns the change as an action of a transaction on `table`. If a condition does not hold, DynamoDB's error
+    /// includes the current item.
     pub fn action(self, table: &str) -> Result<TransactWriteItem> {
         let update = Update::builder()
             .table_name(table)

@@ -1,10 +1,10 @@
-//! Changes the records of streams, one transaction each. [`super::ledger`] describes the records, and
-//! [`crate::backends::conditional`] decides what changes.
+//! Changes a stream's records in the checkpoint table. Each change is one transaction. [`super::ledger`] describes the
+//! records, and [`crate::backends::conditional`] decides what changes.
 //!
-//! The positions are in another table than the data. So they remain if an operator deletes the data table, or restores
-//! an older state of it. A claim notices that by the table's id: DynamoDB gives a new table another id, even if the
-//! name is the same. The claim then replaces all lanes by a new set, a new *division*. The new lanes start at the old
-//! frontier, with a mark that says that the table lacks the earlier data.
+//! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
+//! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
+//! name. The claim then replaces all lanes by a new set, called a *division*. The new lanes start at the old frontier.
+//! A mark in their checkpoint records that the table lacks the earlier data.
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
@@ -23,7 +23,7 @@ use crate::ledger::Takeover;
 use crate::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
-/// data table. If a removed stream still has the table reserved, `holder` is its name.
+/// data table. `holder` names a removed stream whose reservation of the data table still exists, if any.
 pub async fn claim(
     access: &Access,
     claim: &Claim,
@@ -99,8 +99,8 @@ fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &s
     lane.action(&access.options().checkpoints)
 }
 
-/// Builds the actions that delete the current lanes, and save their frontier as the start of the next set of lanes.
-/// `next` names that set (division). `table_id` is the id of the data table.
+/// Builds the actions that replace the lanes. The actions delete the current lanes, and save their frontier as the
+/// start of the new lanes. `next` names the new set of lanes (division). `table_id` is the id of the data table.
 fn divide(
     access: &Access,
     claim: &Claim,
@@ -124,8 +124,8 @@ fn divide(
     Ok(actions)
 }
 
-/// Builds the actions that delete the record of each claimed lane, on condition that its epoch is unchanged. If
-/// `must_be_idle` is set, its commit number must be unchanged, too.
+/// Builds the actions that delete the records of all claimed lanes. Each action requires that the lane's epoch is
+/// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
 fn end_lanes(
     access: &Access,
     stream: &StreamId,
@@ -157,8 +157,8 @@ fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeV
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for the pipeline that `stream` belongs to. If a removed stream still
-/// has the table reserved, `holder` is its name, and the action may take over that reservation.
+/// Builds the action that reserves the data table for the pipeline of `stream`. `holder` names a removed stream whose
+/// reservation still exists, if any. The action may take over that reservation.
 fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let pipeline = Slice::pipeline(stream.as_str());
@@ -208,7 +208,7 @@ async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item 
     Ok(())
 }
 
-/// Raises the heartbeat counter of the lane `number`. `stored` has the lane's record.
+/// Increments the heartbeat counter of the lane `number`. Takes the lane's epoch from `stored`.
 pub async fn heartbeat(access: &Access, stream: &StreamId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
     let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
     let answer = access

@@ -1,5 +1,5 @@
-//! Shows the items of a raw table as columns: the attributes of the key, and `item` with all other attributes. `item`
-//! is a text in the JSON of DynamoDB's API, because the items of one table need not have the same attributes. Pure.
+//! Shows the items of a raw table as columns. Each key attribute has its own column. The column `item` holds all other
+//! attributes as DynamoDB JSON, because the items of one table may have different attributes. Pure.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,8 +1,8 @@
 //! Connects to one table of one AWS account, and sends requests with retries. Everything on one side of a pipeline
 //! shares the connection.
 //!
-//! The client's own retries are off. This module decides what to retry and how fast; for a commit, the lane's writer
-//! decides.
+//! The AWS client's own retries are off. This module decides what to retry and how fast. Commits are the exception: the
+//! lane's writer retries them.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -59,7 +59,7 @@ struct Inner {
     /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes a key
     /// rotation.
     has_succeeded: OnceLock<()>,
-    /// When a request first got no answer. `None` if the service has answered since.
+    /// When the service's current outage was first noticed; `None` while the service answers.
     unavailable_since: Mutex<Option<Instant>>,
 }
 
@@ -235,10 +235,10 @@ impl Access {
         Err(Error::bug("cannot send a request to DynamoDB: no attempt was made"))
     }
 
-    /// Whether to stop retrying because the service seems to be down. True if the service was already unavailable at
-    /// `asked`, when the request was sent, and the request took at least [`CONNECT_TIMEOUT`] to fail. Without this
-    /// check, a process that restarts during an outage of the source would wait for many timeouts before it applies its
-    /// journal.
+    /// Whether to stop retrying because the service seems to be down. `asked` is when the request was sent. True if the
+    /// service was already unavailable then, and the request took at least [`CONNECT_TIMEOUT`] to fail. This check
+    /// helps a process that restarts while the source is down: it can apply its journal without waiting for many
+    /// timeouts.
     pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
         let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_unavailable {

@@ -1,5 +1,5 @@
-//! Converts the bodies of DynamoDB's rows: Teleport's items, with expiry in whole seconds and any text as revision, and
-//! the items of raw tables.
+//! Converts the bodies of DynamoDB's rows, both for Teleport's table and for raw tables. In Teleport's table, an expiry
+//! time is in whole seconds, and a revision can be any text.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use crate::convert::{Bodies, Converter, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Item, Micros, Row};
 
-/// The timestamp to assume when checking whether an item fits. Its many digits give the item its largest size.
+/// A timestamp with many digits. The size check assumes this timestamp, to avoid underestimating an item's size.
 const LONGEST_TIME: Micros = 1_999_999_999_000_000;
 
 pub(crate) struct Dynamodb;

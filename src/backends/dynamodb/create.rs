@@ -1,5 +1,5 @@
-//! Creates the tables of a destination: the checkpoint table and the data table. The data table is like the one that
-//! Teleport would create, or like the source's. This module never changes a table that another program created.
+//! Creates the tables of a destination: the checkpoint table and the data table. The data table gets the shape of
+//! Teleport's own table, or of the source's table. This module never changes a table that another program created.
 //!
 //! A table is created in steps, because expiry and backups can be set only once it exists. Before the first step,
 //! driftless writes a marker into the checkpoint table. After the last step, it deletes the marker. After a crash, the
@@ -76,8 +76,9 @@ pub async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<De
     }
 }
 
-/// Creates the data table like `shape` unless it exists, billed as configured. Finishes a table that an earlier process
-/// began to create. Returns the table's id. The checkpoint table must exist, see [`checkpoint_table`].
+/// Creates the data table from `shape` and the configured billing, unless the table exists. If an earlier process began
+/// to create the table, finishes its setup. Returns the table's id. The checkpoint table must exist, see
+/// [`checkpoint_table`].
 pub async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
     let table = match find_data_table(access, shape).await? {
@@ -282,9 +283,9 @@ fn units((read, write): (i64, i64)) -> Result<ProvisionedThroughput> {
     units.build().map_err(|_| incomplete())
 }
 
-/// Returns the throughput limits of a new on-demand table. It gets the source's read limit, but no write limit.
-/// driftless writes in transactions, which take twice as many units, so under the source's write limit the copy would
-/// never catch up.
+/// Returns the throughput limits of a new on-demand table. The table gets the source's read limit, but no write limit.
+/// driftless writes in transactions, which take twice as many units as plain writes. With the source's write limit, the
+/// copy would never catch up.
 fn most((read, _): MaxThroughput) -> Option<OnDemandThroughput> {
     read.map(|read| OnDemandThroughput::builder().max_read_request_units(read).build())
 }

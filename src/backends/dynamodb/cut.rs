@@ -1,10 +1,10 @@
 //! Divides Teleport's keys into parts with about the same number of keys, and reads only a few keys for that.
 //!
 //! DynamoDB cannot count keys without reading their items. A *probe* requests the first keys of a range. It returns
-//! only keys, but costs read units for the whole items. So [`cuts`] treats the keys as a tree of their characters: a
-//! branch holds all keys that begin alike. A branch is *heavy* if it has as many keys as one probe returns, or more.
-//! `cuts` splits heavy branches, level by level, until there are several for each part. If a heavy branch is not split,
-//! `cuts` estimates its size from its siblings that were split.
+//! only keys, but costs read units for the whole items. To need few probes, [`cuts`] treats the keys as a prefix tree:
+//! a *branch* holds all keys with the same prefix. A branch is *heavy* if it has enough keys to fill a probe. `cuts`
+//! splits heavy branches, level by level, until there are several heavy branches per part. If a heavy branch stays
+//! unsplit, `cuts` estimates its size from the sibling branches that were split.
 
 use std::future::Future;
 
@@ -12,11 +12,11 @@ use crate::error::Result;
 
 /// LIMIT: keys that one probe of a range returns.
 const PROBE_KEYS: usize = 50;
-/// [`cuts`] stops splitting when there are this many heavy branches for each part. The more there are, the less the
-/// parts differ in size.
+/// [`cuts`] stops splitting when there are this many heavy branches per part. A higher number makes the parts more even
+/// in size.
 const BRANCHES: usize = 4;
-/// LIMIT: requests of one call of [`cuts`], which take a second or two in all. Half of them are probes; the others
-/// return one key.
+/// LIMIT: how many requests one call of [`cuts`] may send. Together they take a second or two. About half of them are
+/// probes, and the others read a single key.
 const REQUESTS: usize = 300;
 
 /// LIMIT: the most keys that one call of [`cuts`] reads, even in a huge table.
@@ -83,7 +83,7 @@ where
 }
 
 /// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the first key of each part except the
-/// first part. `ask` requests keys of a range, in order.
+/// first part. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
 pub async fn cuts<F>(
     from: &str,
     end: &str,

@@ -1,9 +1,9 @@
 //! Translates errors of DynamoDB, of the AWS client and of the connection into [`Error`].
 //!
 //! The service's messages can hold keys and values ("the parameter cannot be converted to a numeric value: …"). So our
-//! errors repeat only two parts of them: who lacks which permission, and the names of an index and of its attribute.
-//! Any other error shows only the call and the code. The client's message about an unreadable answer is left out, too.
-//! A connection error contains no data, so our error shows its innermost cause.
+//! errors quote only two things from a message: who lacks which permission, and the names of an index and its
+//! attribute. Otherwise they show only the call and the error code. They also omit the AWS client's message about an
+//! unreadable answer. For a connection error they show the innermost cause, which contains no data.
 
 use std::error::Error as StdError;
 use std::fmt::Debug;

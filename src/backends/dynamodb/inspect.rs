@@ -1,7 +1,7 @@
 //! Reads the records of streams from the checkpoint table, see [`super::ledger`].
 //!
-//! A plain read, even a consistent one, may see one item of a commit and not yet another. So a claim first raises the
-//! lane's epoch, which fences off all older commits. Then it reads the lane's own item and the positions in one
+//! A plain read, even a consistent one, may see only some of the items that a commit writes. So a claim first raises
+//! the lane's epoch, which fences off all older commits. Then it reads the lane's own item and the positions in one
 //! transaction.
 
 use aws_sdk_dynamodb::Client;
@@ -51,8 +51,8 @@ pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<StoredStr
     }
 }
 
-/// Reads the lane `number`, its positions and the frontier of the previous division in one transaction. The lane is
-/// `None` if it has no record.
+/// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record. Also
+/// returns the positions at which the lanes of `division` started.
 pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
     let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
@@ -109,8 +109,8 @@ pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut Store
     Ok(())
 }
 
-/// Finds the other streams that write to the table of `stream`. [`Neighbours::proof`] is the name of the stream that
-/// has reserved the table, if there is one. If that stream has no record, an operator has deleted the record by hand.
+/// Finds the other streams that write to the same table as `stream`. [`Neighbours::proof`] names the stream that has
+/// reserved the table, if any. That stream may have no record, if an operator has deleted the record by hand.
 pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
     let mut found = Neighbours { streams: Vec::new(), proof: None };
     if create::find_checkpoint_table(access).await?.is_none() {

@@ -14,7 +14,7 @@ use crate::model::{Item, Micros};
 
 /// The attribute that holds the value.
 pub const VALUE: &str = "Value";
-/// The attribute that holds the expiry time. DynamoDB expires items by it, too.
+/// The attribute that holds the expiry time. It is also the table's TTL attribute in DynamoDB.
 pub const EXPIRES: &str = "Expires";
 const REVISION: &str = "Revision";
 const TIMESTAMP: &str = "Timestamp";
@@ -60,14 +60,14 @@ impl<'a> View<'a> {
 /// <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/ttl-expired-items.html>
 const REMOVED_FOR: i64 = 5 * 365 * 24 * 3600;
 
-/// Whether the item in the body `bytes` has expired at `now`, by DynamoDB's own rule. `attribute` holds its expiry.
+/// Whether DynamoDB's TTL treats the item in the body `bytes` as expired at `now`. `attribute` is the TTL attribute.
 pub fn expired_on(attribute: &str, bytes: &[u8], now: Micros) -> Result<bool> {
     let now = now.div_euclid(1_000_000);
     let is_past = |at: i64| at <= now && at > now.saturating_sub(REMOVED_FOR);
     Ok(expiry_on(attribute, bytes)?.is_some_and(is_past))
 }
 
-/// Returns the expiry time that the item in the body `bytes` has in `attribute`, in seconds since the Unix epoch.
+/// Reads the TTL attribute `attribute` from the body `bytes`. Returns the expiry time in seconds since the Unix epoch.
 pub fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
     let mut expiry = None;
     body::each(bytes, |name, value| {

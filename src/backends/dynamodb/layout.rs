@@ -1,12 +1,12 @@
 //! Converts between the keys of a table's items and the common form that the rest of driftless uses.
 //!
 //! *Teleport*: every item has the same partition key, `HashKey` = `teleport`. The sort key `FullPath` is `teleport`
-//! followed by the key: `teleport/nodes/…`, `teleport.locks/…`. So sort keys have the same order as the keys. An item
-//! with another partition key, or whose sort key begins otherwise, belongs to another program.
+//! followed by the key: `teleport/nodes/…`, `teleport.locks/…`. So sort keys have the same order as the keys. If an
+//! item's partition key or the start of its sort key is not `teleport`, the item belongs to another program.
 //!
-//! *Raw*: the key consists of the attributes of the table's key, partition key first. Each is written as its type's
-//! letter (`S`, `N`, `B`), the length as u32 BE, and the bytes; a number as its canonical text. A table cannot be read
-//! in the order of such keys. Pure.
+//! *Raw*: the key consists of the table's key attributes, partition key first. Each attribute is encoded as a type
+//! letter (`S`, `N`, `B`), a length (u32 BE), and the value's bytes. A number is encoded as its canonical text.
+//! DynamoDB cannot return items in the order of these keys. Pure.
 
 use std::iter::once;
 

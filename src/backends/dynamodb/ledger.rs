@@ -15,17 +15,18 @@
 //! | `at/<division>/<lane>/<slot>` | partition → position |
 //!
 //! Two kinds of items belong to no stream. They have a marker in `Stream`, and a table's name in `Record`.
-//! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the stream named in
-//! `By` has reserved the table.
+//! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the pipeline named
+//! in `By` has reserved the table.
 //!
-//! A commit is one transaction over its data, the positions that it moves, and the lane's item. It compares the epoch
-//! and the number in that item, and raises the number. A claim raises the epoch. Each division gets a random name that
-//! is never used again. So a late commit of an earlier division, or of a forgotten stream, finds no item of its lane.
+//! A commit is one transaction over its data, the positions that it moves, and the lane's item. The transaction checks
+//! the epoch and the commit number in the lane's item, and raises the number. A claim raises the epoch. Each division
+//! gets a random name that is never used again. So a late commit from an earlier division or from a forgotten stream
+//! fails: its lane's item no longer exists.
 //!
-//! Positions are stored in a fixed number of *slots*. The name of a partition decides its slot. A commit first writes
-//! the positions that it moves into the lane's item, which every commit writes anyway. Once that item holds more than a
-//! few, a commit also writes as many whole slots as it has room for. So any number of positions may move at once, and
-//! nearly all of a transaction's 100 actions are left for data.
+//! Positions are stored in a fixed number of *slots*. The name of a partition decides its slot. Every commit writes the
+//! lane's item anyway, so changed positions go into that item first. Once the lane's item holds more than a few
+//! positions, a commit also rewrites as many slots as fit into its transaction. So any number of positions may change
+//! at once, and nearly all of a transaction's 100 actions are left for data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +81,7 @@ pub struct Stream {
 
 impl Stream {
     /// Builds the stream's main record that `claim` writes. `table` is the name and the id of the data table.
-    /// `division` names the generation of the claimed lane. `version` is the record's new version.
+    /// `division` names the set of lanes that the claimed lane belongs to. `version` is the record's new version.
     pub fn after(claim: &Claim, takeover: &Takeover, table: (&str, String), division: &str, version: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, table, table_id) = (claim.owner.0.clone(), table.0.to_owned(), table.1);
@@ -180,7 +181,7 @@ pub fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
 
 /// Decides how a commit stores `checkpoint`: which slots it rewrites, and which positions go into the lane's own item.
 /// At most `room` slots fit into the transaction. `ahead` lists the partitions whose slots are out of date, including
-/// partitions that this commit advances or forgets. On return, `ahead` lacks the partitions of the rewritten slots.
+/// partitions that this commit advances or forgets. If a slot is rewritten, its partitions are removed from `ahead`.
 pub fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {

@@ -126,11 +126,11 @@ impl Options {
         }
     }
 
-    /// Returns how many read units a second driftless may take from a table that has `provisioned` units; `None` if
-    /// there is no limit. All data of a Teleport cluster is in one partition. A partition serves at most 3 000 units,
-    /// whatever the table's capacity, and the cluster's auth servers need some of them. If a source's table has
-    /// provisioned units, driftless takes at most a third of them, because the source's own application needs most of
-    /// them.
+    /// Returns how many read units a second this pipeline may use; `None` if there is no limit. `provisioned` is the
+    /// table's provisioned read capacity. Unless `read_limit` is set, driftless leaves most of a source's capacity to
+    /// the source's own application. It uses at most a third of `provisioned`. For a Teleport source, it also uses at
+    /// most [`SHARED_UNITS`], because all of Teleport's data is in one partition, which serves at most 3 000 units. The
+    /// limit is divided among the table's `readers`.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);

@@ -52,8 +52,8 @@ impl Reader {
         Self { access: access.clone(), large: AtomicUsize::new(1 << 10), mean: AtomicUsize::new(1 << 10) }
     }
 
-    /// Reads a page of Teleport's items, in the order of their sort keys. The keys are from `from` to `to`, both
-    /// included, and come after `after` if it is set. The page has about `bytes` bytes.
+    /// Reads a page of Teleport's items, in the order of their sort keys. Covers the sort keys from `from` to `to`,
+    /// both included. If `after` is set, resumes after that key. The page has about `bytes` bytes.
     pub async fn query(&self, from: &str, to: &str, after: Option<&str>, bytes: usize) -> Result<Page> {
         let start = after.map(|path| HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))]));
         self.access.reads().wait().await;
@@ -185,8 +185,8 @@ impl Reader {
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
-    /// it out and returns `None`. The callback `cursor` gets the item's key. It must return the item's position if the
-    /// read is a scan that resumes by cursor, and `None` otherwise.
+    /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. If the read does
+    /// not resume by such a position, `cursor` must return `None`.
     pub fn push(
         &self,
         keys: &Keys,

@@ -70,9 +70,9 @@ pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
     Ok(Arc::new(options))
 }
 
-/// LIMIT: the default number of lanes between two Teleport tables. A lane has one transaction of some hundred changes
-/// in flight. With 80 ms between the regions, a first copy took a third less time with four lanes than with one; eight
-/// were no faster. Each lane writes its record every two seconds, which costs money.
+/// LIMIT: the default number of lanes for a copy between two Teleport tables. Each lane has one transaction in flight,
+/// with about a hundred changes. With 80 ms between the regions, a first copy took a third less time with four lanes
+/// than with one; eight were no faster. Each lane writes its record every two seconds, which costs money.
 const BETWEEN_TABLES: u16 = 4;
 
 impl Settings for Options {
@@ -121,7 +121,7 @@ impl Settings for Options {
     }
 
     /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe
-    /// there: a DynamoDB source orders only the changes of the same key, and these always go through the same lane.
+    /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
         let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Teleport;
         if is_between_tables { BETWEEN_TABLES } else { 1 }
@@ -181,7 +181,8 @@ fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Opti
     Ok(Some(format!("{scheme}://{address}")))
 }
 
-/// Returns the minimum read and write units of auto scaling. A table that driftless creates starts with them.
+/// Returns the minimum read and write units from the auto scaling settings. If driftless creates the table, the table
+/// starts with these units.
 fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, Option<i64>)> {
     keys.accept(&[
         "read_min_capacity",

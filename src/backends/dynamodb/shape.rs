@@ -128,9 +128,9 @@ impl Shape {
             .ok_or_else(|| Error::corrupt("cannot read the description of a table: it is not a DynamoDB table"))
     }
 
-    /// Returns the same shape, billed as configured. If no write units are configured, a table gets twice as many as
-    /// the source's. driftless writes in transactions, which take two units where the source's own writes may take one.
-    /// Indexes are not doubled: a transaction costs nothing extra there.
+    /// Returns this shape with the billing in `capacity`. By default, the table gets twice the source's write units,
+    /// because driftless writes in transactions, which cost twice as much as plain writes. The units of indexes are not
+    /// doubled, because a transaction costs nothing extra in an index.
     pub fn with_billing(mut self, capacity: &Capacity) -> Self {
         let ours = |write: i64| write.saturating_mul(2).min(MOST_UNITS.max(write));
         self.units = capacity.units(self.units.map(|(read, write)| (read, ours(write))));

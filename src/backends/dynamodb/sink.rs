@@ -27,12 +27,12 @@ pub(super) const ACTIONS: usize = 100;
 /// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;
-/// LIMIT: bytes of a commit's changes. A transaction could hold 4 MB of items, but takes two write units for each KB.
-/// All items of a Teleport cluster lie in one partition, which gives 1 000 units a second. DynamoDB would refuse a
-/// commit that needs more at once, however often it is retried.
+/// LIMIT: bytes of a commit's changes. DynamoDB allows 4 MB in a transaction, but charges two write units for each KB.
+/// All items of a Teleport cluster are in one partition, which serves 1 000 units a second. DynamoDB would refuse a
+/// commit that needs more units than that, however often it is retried.
 const BYTES: usize = 384 << 10;
-/// LIMIT: the lower bounds of a commit's size limit, in changes and in bytes. If a table has too few write units for
-/// such a commit, its burst capacity covers the rest.
+/// LIMIT: a commit may always hold this many changes and bytes, however few write units the table has. The table's
+/// burst capacity covers the missing units.
 const LEAST: (usize, usize) = (8, 16 << 10);
 
 /// Returns the most changes and bytes that a commit may hold, for a table with `units` write units a second.
@@ -86,7 +86,7 @@ impl Tables {
 
     /// Fails if a new table has too few write units for full-size commits. The commit size was chosen when the lanes
     /// were claimed, before the table existed. After this error, the next session chooses a size that fits the table.
-    /// `known` is the write capacity that was known before the table was created; if it is set, the check passes.
+    /// Passes if the write capacity was already `known` before the table was created.
     fn refuse_if_smaller(&self, known: Option<i64>) -> Result<()> {
         let units = self.access.write_units().filter(|_| known.is_none());
         match units.filter(|units| commit_limits(Some(*units)) != commit_limits(None)) {

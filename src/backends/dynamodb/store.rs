@@ -3,9 +3,9 @@
 //! *Teleport*: all items have one partition key, so a parallel scan would find them all in one segment. Instead, this
 //! module divides the sort keys into ranges, and queries each range in the order of keys.
 //!
-//! *Raw*: ranges are segments of a parallel scan, whose order is the service's own. A row's position consists of its
-//! ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared, so
-//! the stream of a raw table has one lane.
+//! *Raw*: ranges are segments of a parallel scan. DynamoDB decides the order of the rows. A row's position consists of
+//! its ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared,
+//! so the stream of a raw table has one lane.
 //!
 //! Each page begins right after the last key of the page before. All pages are strongly consistent, but they do not
 //! show the table at one moment.
@@ -35,8 +35,8 @@ pub struct DynamoStore {
     reader: Reader,
     /// The description of a table in Teleport's layout, which is always the same.
     teleport: Arc<Table>,
-    /// The cached description of a raw table. It is kept if only the table's capacity has changed, because auto scaling
-    /// changes the capacity all the time.
+    /// The cached description of a raw table. A change of capacity alone does not replace the description, because auto
+    /// scaling changes the capacity all the time.
     described: Mutex<Option<Arc<Table>>>,
 }
 

@@ -135,7 +135,7 @@ pub fn too_large(name: &str, size: usize) -> Error {
 }
 
 /// Returns the error for an item that an index of the destination's table refuses. The source can hold such an item if
-/// the item is older than the index: DynamoDB then only leaves it out of the index.
+/// the index was added later, because DynamoDB then just does not index the item.
 pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
         Some(found) => format!("index {} does not accept its value of `{}`", found.index, found.attribute),
@@ -147,8 +147,8 @@ pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     ))
 }
 
-/// Returns the position in `actions` of the first item that an index refuses, because DynamoDB's error does not name
-/// the item. `wanted` says which attribute and type the index requires.
+/// Finds the first item in `actions` that a table index refuses, and returns its position. DynamoDB's error does not
+/// name that item. `wanted` says which attribute and type the index requires.
 pub fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
     let is_refused = |value: &AttributeValue| {
         let (kind, empty) = match value {

@@ -133,7 +133,8 @@ impl DynamoLane {
         Self { access: access.clone(), stream, lane, division: division.to_owned(), number: claim.lane, epoch }
     }
 
-    /// Reads from the lane's record `item` whether this writer still owns the lane, and the number of its last commit.
+    /// Decodes the lane's record `item`. Returns whether this writer still owns the lane and, if so, the number of the
+    /// lane's last commit.
     fn read(&self, item: &Attributes) -> Result<Answer> {
         let lane = ledger::Lane::read(item)?;
         Ok(if lane.epoch == self.epoch { Answer::At(lane.number) } else { Answer::Superseded })
@@ -199,8 +200,8 @@ impl DynamoLane {
         }
     }
 
-    /// Runs one transaction, whose first action compares the lane's epoch and the number of its last commit. `name`
-    /// returns the name of an action's item for messages.
+    /// Runs `actions` as one transaction. The first action must check the lane's epoch and commit number. The callback
+    /// `name` maps the index of an action to the name of its item, for messages.
     async fn transact(
         &self,
         actions: Vec<TransactWriteItem>,

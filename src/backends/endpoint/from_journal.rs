@@ -8,7 +8,7 @@ use crate::source::{Fut, Source};
 use crate::store::Store;
 
 /// Returns an endpoint whose `source` and `store` read past states from a journal, without the source's server. `place`
-/// is the name in messages. `settings` gives only the backend and the layout.
+/// is the endpoint's name in messages. `settings` gives only the backend and the layout.
 pub fn past(settings: &dyn Settings, place: String, source: Arc<dyn Source>, store: Arc<dyn Store>) -> Endpoint {
     let (backend, layout) = (settings.backend(), settings.layout());
     let (source, followed) = (Some(source), Some(Arc::clone(&store)));

@@ -1,7 +1,7 @@
 //! Replaces a source that the operator has declared lost. Every request fails at once.
 //!
-//! A lost region often accepts connections but never answers. A pipeline that starts would then wait for four timeouts,
-//! about two minutes, before it reads its journal.
+//! A lost region often accepts connections but never answers. Without this module, a starting pipeline would wait for
+//! four timeouts, about two minutes, before it reads its journal.
 
 use std::sync::Arc;
 

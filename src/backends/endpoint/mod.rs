@@ -67,8 +67,8 @@ fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> boo
 
 /// The backend-specific operations on one side of a pipeline. [`Endpoint`] describes most of them.
 pub(crate) trait Extension: Send + Sync {
-    /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` compares
-    /// it with the partitions of a journal, and refuses to write to the store that the journal came from.
+    /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` looks
+    /// for this identity in the names of a journal's partitions, so that it never writes to the journal's own source.
     fn identity(&self) -> Fut<'_, Option<String>>;
 
     /// Returns the side as a topic, if it is one.
@@ -76,7 +76,7 @@ pub(crate) trait Extension: Send + Sync {
         None
     }
 
-    /// Returns the side's table or key prefix, if other pipelines may use other parts of the same store.
+    /// Returns the table or key prefix that this side uses; empty if the backend does not divide a store that way.
     fn part(&self) -> &str {
         ""
     }
@@ -226,7 +226,8 @@ impl Endpoint {
         self.extension.has_database(true).await.map(drop)
     }
 
-    /// Returns this store's own limit on the size of an item, if known. Does not include the backend's fixed limit.
+    /// Returns the size limit for items that this particular store has set, if known. Ignores the backend's fixed
+    /// limit.
     pub fn largest(&self) -> Largest {
         self.extension.largest()
     }
@@ -286,8 +287,8 @@ impl Endpoint {
         self.extension.findings()
     }
 
-    /// Returns the data that a comparison of rows does not check, such as a table that is not copied or a generated
-    /// column. If `count` is set, also compares that data by other means where possible, which may take long.
+    /// Lists the data that a comparison of rows does not check, such as a generated column or a table that is not
+    /// copied. If `count` is set, also checks that data separately where possible, which may take long.
     ///
     /// # Errors
     /// If the server cannot be reached.
@@ -303,9 +304,9 @@ impl Endpoint {
         self.extension.facts(tables)
     }
 
-    /// Cleans up before the process stops, so that objects that driftless created at the source do no harm. For
-    /// example, PostgreSQL refuses updates of a published table that has lost its key. Gives up if the source does not
-    /// answer within two seconds.
+    /// Cleans up at the source before the process stops. For example, removes tables that have lost their key from
+    /// PostgreSQL's publication, because PostgreSQL refuses to update such a table while it is published. Gives up if
+    /// the source does not answer within two seconds.
     pub async fn leave(&self) {
         if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.extension.leave()).await {
             tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");

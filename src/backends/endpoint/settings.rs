@@ -43,7 +43,7 @@ pub struct Manage {
 /// What a backend must know about a pipeline to open one of its sides.
 #[derive(Clone, Debug)]
 pub struct PipelineOptions<'a> {
-    /// The pipeline's name. If several pipelines share a source, all of them open it under the name of one of them.
+    /// The pipeline's name. Pipelines that share a source all open it under one pipeline's name.
     pub name: &'a str,
     /// The settings of the source.
     pub source: &'a dyn Settings,
@@ -136,16 +136,16 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Returns what is known about the side as a source.
     fn traits(&self) -> SourceTraits;
 
-    /// Returns the part of the destination that the stream writes to, such as a prefix; empty if the settings select no
-    /// part. The sink records this text, so its form must never change. If a later run has another text, the sink
-    /// refuses the stream, because the old copy would stay behind.
+    /// Describes where or how the stream writes to the destination, such as `, under "/a/"` for a prefix. Empty if the
+    /// settings offer no such choice. The sink records this text, so its form must never change. If the text differs in
+    /// a later run, the sink refuses the stream, because the data of the old copy would stay behind.
     fn written_part(&self, _source: &dyn Settings) -> String {
         String::new()
     }
 
     /// Returns the number of lanes for this destination, if `lanes` is `auto` and the pipeline uses a journal.
     ///
-    /// The default is one lane, which is fast enough for most backends: they accept thousands of changes at a time, or
+    /// The default is one lane, which is fast enough because most backends accept thousands of changes at a time, or
     /// several commits at once. With one lane, the destination shows only states that the source had. That guarantee
     /// needs a source that orders all changes, and a destination with transactions.
     fn lanes(&self, _source: &dyn Settings) -> u16 {

@@ -10,8 +10,8 @@ use crate::source::Fut;
 use crate::store::{Range, Store};
 
 impl Endpoint {
-    /// Limits the destination's store to the keys of `slice`. In the raw layout, the store gets its list of tables from
-    /// `source`, because the destination's backend cannot read a topic itself.
+    /// Limits the destination's store to the keys of `slice`. In the raw layout, the tables are listed by `source`, the
+    /// topic's store, because the destination's backend cannot read the topic itself.
     pub fn slice(&mut self, slice: Slice, source: Option<Arc<dyn Store>>) {
         let source = source.filter(|_| self.layout == Layout::Raw);
         self.store = self.store.take().map(|store| {
@@ -22,7 +22,7 @@ impl Endpoint {
     }
 }
 
-/// The source's tables, and the store of the whole destination that was opened for them.
+/// The source's tables as last seen, and a store that reads these tables from the destination, across all slices.
 type Inner = (Option<Vec<Arc<Table>>>, Arc<dyn Store>);
 
 struct Sliced {

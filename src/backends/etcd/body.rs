@@ -8,14 +8,14 @@
 //! the rest is the value; if Teleport stored it as base64, it is decoded here
 //! ```
 //!
-//! A body always holds the whole row. After a lease renewal, a new expiry time alone would not be enough: the row may
-//! already have expired at the destination (decision 0015).
+//! A body always holds the whole row. A lease renewal changes only the expiry time, but the row may already have
+//! expired at the destination (decision 0015).
 //!
 //! A key expires with its lease, and etcd tells only the whole seconds that a lease has left. So an expiry time here is
 //! up to three seconds late, never early. Two expiry times count as equal if they differ by at most [`SLACK`].
 //!
-//! etcd does not let a client choose a revision. Backends that can hold revisions get it as decimal text, as Teleport
-//! shows it; a comparison of two clusters ignores it. Pure.
+//! etcd does not let a client choose a revision. A backend that can store revisions gets etcd's revision as decimal
+//! text, as Teleport shows it. A comparison of two etcd clusters ignores revisions. Pure.
 
 use crate::error::{Error, Result};
 use crate::model::{Item, Micros};
@@ -117,8 +117,8 @@ pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
 }
 
 /// Returns how far a destination's expiry time may lag behind the source's, in nanoseconds: two thirds of `granted`,
-/// the lease's TTL in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease. It does
-/// so while at least a third of the TTL is left.
+/// the lease's TTL in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease. Each
+/// poll happens while at least a third of the TTL is left.
 pub fn renewal_slack(granted: u32) -> i128 {
     i128::from(granted) * 1_000_000_000 * 2 / 3
 }

@@ -1,11 +1,11 @@
 //! Keeps one live connection to a cluster. Everything on one side of a pipeline shares it. When the connection is lost,
 //! the next request goes to another peer.
 //!
-//! A member is used only if it belongs to the cluster that answered first, knows a leader, and is not a learner. Such a
-//! member never returns stale data. After a failure, the peers are tried in round-robin order.
+//! driftless uses a member only if the member knows a leader, is not a learner, and belongs to the cluster that
+//! answered first. Such a member never returns stale data. After a failure, the peers are tried in round-robin order.
 //!
-//! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] is for all
-//! others. It sends them once, and the caller decides what a lost answer means.
+//! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] sends any
+//! other request only once, and its caller decides what a lost answer means.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ pub struct Connection {
     pub peer: String,
     /// The cluster's identity.
     pub cluster: u64,
-    /// The member's version. If our user may not read it, [`STATUS_ROOT_ONLY`] is assumed.
+    /// The member's version. If the configured user may not read the version, driftless assumes [`STATUS_ROOT_ONLY`].
     pub version: Version,
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
@@ -196,8 +196,9 @@ impl Cluster {
         Err(failure.unwrap_or_else(|| Error::config("cannot connect to etcd: `peers` is empty")))
     }
 
-    /// Returns whether a new cluster has replaced the known one: all peers report the same new cluster id. After
-    /// [`REPLACED_AFTER`], unreachable peers are ignored. `others`: the unexpected cluster ids, one per peer.
+    /// Returns whether a new cluster has replaced the known one. `others` holds the cluster id of each peer that
+    /// reported an unexpected id. True if all peers report the same new id. After [`REPLACED_AFTER`], unreachable peers
+    /// are ignored.
     fn is_replaced(&self, others: &[u64], peers: usize) -> bool {
         let mut state = self.state();
         if others.is_empty() || others.iter().any(|other| Some(other) != others.first()) {
@@ -381,8 +382,8 @@ impl Cluster {
     }
 }
 
-/// Chooses which error to report when two peers have failed. `answered`: whether any peer has ever answered. If so, a
-/// retry may help: a transient error wins, with the permanent error as its cause. If not, a permanent error wins.
+/// Chooses which error to report when two peers have failed. If any peer has ever `answered`, a retry may help, so
+/// prefers a transient error, with the permanent error as its cause. Otherwise prefers a permanent error.
 fn choose_error(one: Error, other: Error, answered: bool) -> Error {
     match (one.fault().is_transient(), other.fault().is_transient()) {
         (true, false) if answered => one.because(other),
@@ -392,8 +393,8 @@ fn choose_error(one: Error, other: Error, answered: bool) -> Error {
     }
 }
 
-/// Fails if `live` belongs to another cluster than the known one. With a single peer, accepts the other cluster,
-/// because it may have taken over the address.
+/// Fails if the connection `live` does not lead to the known `cluster`. If only one peer is configured, accepts any
+/// cluster, because a new cluster may have taken over that peer's address.
 fn same_cluster(cluster: Option<u64>, live: Connection, peers: usize) -> Result<Connection> {
     match cluster {
         Some(known) if known != live.cluster && peers > 1 => Err(Error::refused(format!(

@@ -1,5 +1,6 @@
-//! Converts etcd's bodies, which hold Teleport's items or raw values. Expiry times are up to a few seconds late,
-//! because etcd reports leases in whole seconds. Revisions are not copied: each cluster assigns its own.
+//! Converts the bodies of etcd rows. A body holds a Teleport item or a raw value. Expiry times are up to a few seconds
+//! late, because etcd reports a lease's remaining time in whole seconds. Revisions are not copied: each cluster assigns
+//! its own.
 
 use std::borrow::Cow;
 
@@ -10,7 +11,7 @@ use crate::convert::{Bodies, Converter, Largest, LeftOut, Verdict};
 use crate::error::{Error, Result};
 use crate::model::{Item, Layout, Micros, Row};
 
-/// Reads and writes Teleport's items in etcd's bodies. Holds the size of the largest item that the cluster accepts.
+/// Reads and writes Teleport's items as bodies of etcd rows. The field is the cluster's size limit for an item.
 #[derive(Default)]
 pub(crate) struct Etcd(pub(crate) Largest);
 
@@ -80,7 +81,7 @@ impl Bodies for Etcd {
     }
 }
 
-/// Copies raw etcd keys unchanged, with their expiry. Holds the size of the largest item that the cluster accepts.
+/// Copies raw etcd keys unchanged, with their expiry. The field is the cluster's size limit for an item.
 pub(crate) struct Raw(pub(crate) Largest);
 
 impl Converter for Raw {

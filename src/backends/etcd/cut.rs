@@ -1,7 +1,7 @@
 //! Divides a range of keys into parts with about the same number of keys. Only counts keys, and reads no values.
 //!
-//! One request returns the number of keys in a range and the first of them. So `cuts` treats the keys as a tree with
-//! one level for each byte. It splits each branch that has more than half the keys of a part.
+//! One request returns the key count and the first key of a range. `cuts` treats the keys as a tree with one level for
+//! each byte. It splits a branch further if the branch alone would fill more than half of a part.
 
 use super::layout::after_all;
 use crate::error::Result;
@@ -20,8 +20,8 @@ struct Branch {
 }
 
 /// Divides the keys from `from` to `end` (exclusive; a zero byte means no end) into at most `parts` parts, and returns
-/// the split keys. `depth`: the length of the prefix that all keys share. `ask` returns the number of keys in a range,
-/// and the first one.
+/// the keys at which to split. `depth`: the length of the prefix that all keys share. `ask` returns the key count and
+/// the first key of a range.
 pub async fn cuts<F>(
     (from, end): (Vec<u8>, Vec<u8>),
     depth: usize,

@@ -1,8 +1,8 @@
-//! Translates errors of etcd, of its client library and of the connection into ours.
+//! Translates errors of etcd, of its client library and of the connection into driftless errors.
 //!
-//! The server's own messages are fixed sentences without keys or values, so we pass them on. Any other text of the
-//! client library may contain what was sent, so we never show it. One exception: the root cause of a connection error,
-//! which the operating system, the resolver or TLS wrote. If no text is safe to show, the message has the gRPC code.
+//! The server's own messages are fixed sentences without keys or values, so we pass them on. We never show other texts
+//! of the client library, because they may quote a request. The exception is the root cause of a connection error: that
+//! text comes from the operating system, the resolver or TLS. If no text is safe to show, we show the gRPC code.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -97,7 +97,7 @@ fn of_status(status: &Status) -> Cause {
 
 /// Returns the reason why TLS rejected the other side, if that caused the error. The text contains no secret.
 fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
-    /// If the other side's TLS alert arrives late, the I/O error contains it only as text, which begins like this.
+    /// How the text of a peer's TLS alert begins. If the alert arrives late, the I/O error contains only its text.
     const ALERT: &str = "received fatal alert: ";
     let mut next = Some(error);
     while let Some(error) = next {

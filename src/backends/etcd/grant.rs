@@ -1,13 +1,13 @@
 //! Grants leases at a destination: one lease for all keys that expire at about the same time.
 //!
 //! Expiry times are grouped in buckets of five seconds. The lease of a bucket ends at the bucket's end, or up to a
-//! second later. So no key expires early, and none more than ten seconds late. That includes the rounding of the
-//! source's expiry time.
+//! second later. So no key expires early, and none more than ten seconds late. The ten seconds include the rounding of
+//! the source's expiry time.
 //!
-//! A new etcd leader resets every lease to its full TTL, and notifies no client. So driftless attaches keys to a lease
-//! only briefly, and not after an election. [`super::lease_repair`] repairs the keys of extended leases. Leases are
-//! never kept alive, and never revoked, because a late commit may still put keys under them. An unused lease ends by
-//! itself.
+//! A new etcd leader resets every lease to its full TTL, and notifies no client. So driftless uses a lease for new keys
+//! only for a short time, and never after an election. If an election has extended a lease, [`super::lease_repair`]
+//! corrects the expiry of its keys. Leases are never kept alive, and never revoked, because a late commit may still put
+//! keys under them. An unused lease ends by itself.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -23,12 +23,11 @@ use super::lock;
 use crate::error::Result;
 use crate::model::Micros;
 
-/// LIMIT: the length of a bucket in seconds. A key may expire that much late. In return, a dozen leases are enough for
-/// all heartbeats that Teleport writes in a minute.
+/// LIMIT: the length of a bucket in seconds. A key may expire late by up to this time. In return, a dozen leases are
+/// enough for all heartbeats that Teleport writes in a minute.
 const BUCKET: i64 = 5;
-/// LIMIT: driftless attaches keys to a lease only for this long after etcd has granted it. Then the bucket gets a new
-/// lease. This happens during a first copy. Teleport's heartbeats need a lease for only a few seconds, because later
-/// heartbeats fall into a later bucket.
+/// LIMIT: how long driftless uses a lease for new keys. After that, the bucket gets a new lease. A first copy reaches
+/// this limit. Teleport's heartbeats do not: after a few seconds, new heartbeats fall into the next bucket.
 const USED_FOR: Duration = Duration::from_secs(60);
 /// LIMIT: cached leases for new keys, some 50 bytes each. When the cache is full, it is cleared, and new leases are
 /// granted when needed.

@@ -1,9 +1,10 @@
 //! Converts between the keys and values stored in etcd and the common form that the rest of driftless uses.
 //!
 //! *Teleport*: the stored key is the configured prefix followed by the key. With the prefix `/teleport/`, stored keys
-//! look like `/teleport//nodes/…` or `/teleport/.flags/…`. The part after the prefix begins with `/` or `.`; any other
-//! key belongs to another program (`/teleport2/…` under `/teleport`). The stored value is base64: standard alphabet,
-//! with padding. Neither Teleport nor driftless can read a value that is empty or not base64.
+//! look like `/teleport//nodes/…` or `/teleport/.flags/…`. After the prefix, Teleport's keys begin with `/` or `.`. Any
+//! other key belongs to another program: for example, `/teleport2/…` is not Teleport's, although it matches the prefix
+//! `/teleport`. The stored value is base64: standard alphabet, with padding. Neither Teleport nor driftless can read a
+//! value that is empty or not base64.
 //!
 //! *Raw*: the stored key is the prefix followed by the key; a destination may have another prefix. Values are stored
 //! as they are.
@@ -110,8 +111,7 @@ impl Keys {
     }
 }
 
-/// Returns the end (exclusive) of all keys that begin with `prefix`. To get it, adds one to the last byte below 0xFF,
-/// and cuts off the rest.
+/// Returns the end (exclusive) of the range of keys that begin with `prefix`: `abc` gives `abd`, `a\xff` gives `b`.
 pub fn after_all(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|&byte| byte < 0xff) {
         None => NO_END.to_vec(),

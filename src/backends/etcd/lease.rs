@@ -2,9 +2,9 @@
 //! for a while.
 //!
 //! etcd tells only how many whole seconds a lease has left. The end returned here is never early, and up to three
-//! seconds late. It changes only when the lease is renewed, so an unchanged row keeps exactly the same body. A renewal
-//! makes no event. So a cached answer is refreshed after a while, and before a third of the remaining time is gone.
-//! This module never grants, keeps alive or revokes a lease.
+//! seconds late. This end changes only when the lease is renewed, so an unchanged row keeps exactly the same body. etcd
+//! sends no event for a renewal. So a cached answer is valid for a third of the lease's remaining time, and at most for
+//! [`GOOD_FOR`]. This module never grants, keeps alive or revokes a lease.
 //!
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 

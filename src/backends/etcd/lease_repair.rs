@@ -2,8 +2,8 @@
 //!
 //! A new leader resets each lease to its full TTL. This module then moves the lease's keys to a new lease with the
 //! right end, and leaves their values unchanged. A key moves only if it still has the old lease and this process still
-//! owns the lane. So a move neither overtakes nor reverts a commit. Only leases that this process granted are repaired;
-//! keys that an earlier process wrote expire too late.
+//! owns the lane. So a move never undoes a commit. The repair covers only leases that this process granted. Keys that
+//! an earlier process wrote keep their extended leases, and expire too late.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -9,13 +9,14 @@
 //! | `…/beat` | the heartbeat: an epoch and a count |
 //! | `…/at/<slot>` | JSON: partition → position |
 //!
-//! A commit compares epoch and number, and raises the number. So commits of one lane are applied in the order of their
-//! numbers, whatever order they arrive in. A claim raises only the epoch, so it need not wait until the old owner stops
-//! committing.
+//! A commit checks the lane's `epoch` and `number`, and raises `number`. So the commits of a lane are applied in the
+//! order of their numbers, whatever order they arrive in. A claim raises only `epoch`, so the claim need not wait until
+//! the old owner stops committing.
 //!
-//! Each change of the lane count makes a new division. The same transaction deletes all keys of the old division, so a
-//! late commit finds nothing to match. A lane's positions are spread over a fixed number of keys (slots), by partition
-//! name. So a commit writes few keys, however many partitions there are, and rewrites few unchanged positions.
+//! One transaction changes the lane count, starts a new division, and deletes all keys of the old division. So a late
+//! commit of the old division fails its check. A lane's positions are spread over a fixed number of keys (slots), by
+//! partition name. So a commit writes few keys, however many partitions there are, and rewrites few unchanged
+//! positions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,9 +29,9 @@ use crate::error::{Error, Result};
 use crate::ledger::{Takeover, slot_of};
 use crate::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 
-/// LIMIT: how many keys (slots) store a lane's positions. A commit rewrites each slot in which a position has changed,
-/// so one changed position rewrites an eighth of all positions. Each such slot costs one operation, and by default etcd
-/// allows 128 per transaction.
+/// LIMIT: how many keys (slots) store a lane's positions. With fewer slots, a commit would rewrite more unchanged
+/// positions. With more slots, a commit could need more operations: one for each changed slot. By default, etcd allows
+/// 128 operations per transaction.
 pub const SLOTS: usize = 8;
 
 /// The record of a stream, as the destination stores it.
@@ -51,7 +52,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Returns the record after a claim. `prefix` and `division` are those of the claimed lane.
+    /// Returns the stream's record as `claim` leaves it. `prefix`: the destination's prefix. `division`: see
+    /// [`Stream::division`].
     pub fn after(claim: &Claim, takeover: &Takeover, prefix: &str, division: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, prefix) = (claim.owner.0.clone(), prefix.to_owned());
@@ -126,8 +128,8 @@ impl Names {
         LaneNames { root: format!("lane/{}/{division}/{lane}/", self.name) }
     }
 
-    /// Decodes this stream's state from its rows in etcd: `stream` and `base` are the rows of the keys with these
-    /// names, and `rows` are those of the lanes. Returns `None` if the row `stream` is missing.
+    /// Decodes this stream's state. `stream` is the row `stream/<name>`, `base` is the row `base/<name>`, and `rows`
+    /// are the rows of all lanes. Returns `None` if `stream` is `None`.
     pub fn read(
         &self,
         stream: Option<PbKeyValue>,

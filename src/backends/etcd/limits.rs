@@ -1,9 +1,9 @@
 //! Measures how much one transaction of a cluster can hold. etcd does not report its limits, so we send requests that
 //! exceed them.
 //!
-//! There are two kinds of such requests, and neither changes anything. The first has too many comparisons for one
-//! transaction. The second has too many bytes, and the server's refusal names the limit.
-//! A limit that cannot be measured is assumed to be etcd's default.
+//! We send two kinds of requests, and neither changes anything. Transactions with many comparisons find the limit for
+//! operations. One oversized request finds the limit for bytes, because the server's refusal names that limit. A limit
+//! that cannot be measured is assumed to be etcd's default.
 
 use std::sync::Mutex;
 
@@ -34,8 +34,8 @@ const GRPC_OVERHEAD: usize = 512 << 10;
 const RECORD: usize = 96 << 10;
 /// LIMIT: bytes of an operation besides its key and value.
 const OP_OVERHEAD: usize = 40;
-/// LIMIT: the smallest item that can count as too large, in bytes. If the cluster refuses a smaller item, driftless
-/// assumes another cause, and does not leave the item out.
+/// LIMIT: an item of fewer bytes never counts as too large. If the cluster refuses such an item, driftless assumes that
+/// the size is not the cause, and does not skip the item.
 const MIN_OVERSIZED_ITEM: usize = 64 << 10;
 /// LIMIT: concurrent commits of a lane. The cluster receives the next commit while it writes the previous one to disk.
 pub const IN_FLIGHT: usize = 2;

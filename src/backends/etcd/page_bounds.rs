@@ -1,4 +1,4 @@
-//! Bounds each request for a page of keys, so that the server counts few of them.
+//! Narrows the key range of each page request, so that the server has few keys to count.
 //!
 //! For every answer etcd counts all keys of the requested range, however small the page, and it accepts no writes while
 //! it counts. So if there are many keys, a request covers only one *branch*: the keys that share a prefix with the

@@ -1,9 +1,9 @@
 //! Writes and reads positions in the history of a cluster. A position is a revision. The name of the partition contains
 //! the cluster's identity.
 //!
-//! A revision is a whole transaction, so a position is never inside a transaction. Renewals of leases have no revision.
-//! So after a renewal, the position is the last revision and the time at which the stream read the lease. All numbers
-//! have a fixed width, so that byte order is the order of events. Pure.
+//! A revision is a whole transaction, so a position is never inside a transaction. A lease renewal has no revision of
+//! its own. So its position has two parts: the last revision, and the time at which the stream read the lease. All
+//! numbers have a fixed width, so that byte order is the order of events. Pure.
 
 use crate::error::{Error, Result};
 use crate::model::{Micros, PartitionId, Position};
@@ -24,7 +24,7 @@ pub fn between(revision: i64, at: Micros) -> Position {
     Position::at(format!("{revision:019}+{at:019}"))
 }
 
-/// Returns the time in the position of a lease renewal (see [`between`]), or 0 for any other position.
+/// If `position` belongs to a lease renewal (see [`between`]), returns its time part. Otherwise returns 0.
 pub fn time(position: &Position) -> Micros {
     let text = position.boundary().and_then(|text| std::str::from_utf8(text).ok());
     text.and_then(|text| text.split_once('+')).and_then(|(_, at)| at.parse().ok()).unwrap_or(0)

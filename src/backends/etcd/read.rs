@@ -1,7 +1,7 @@
 //! Reads rows from a cluster: pages of a range and single keys, at the newest revision or all at a fixed one.
 //!
-//! etcd limits a page by keys, not by bytes. So the size of the last rows decides how many keys the next page requests.
-//! A read at the newest revision includes every write that was done before the request. If a row's lease has already
+//! etcd limits a page by keys, not by bytes. So the reader chooses a page's key count from the size of recent rows. A
+//! read at the newest revision includes every write that was done before the request. If a row's lease has already
 //! ended, the row is read again, because another write may have given the key a newer lease.
 
 use std::collections::{BTreeSet, HashMap};
@@ -225,9 +225,9 @@ impl Reader {
         self.cluster.try_ask(attempt, |live| live.get(from.to_vec(), options.clone())).await
     }
 
-    /// Translates an error. If the cluster has compacted the fixed revision, the error is transient, and the caller
-    /// continues at a newer revision. Rows that were already read stay valid, because the watch delivers their later
-    /// changes.
+    /// Translates an error. If this reader reads at a fixed revision that is now compacted, the error is transient: the
+    /// caller continues at a newer revision. Rows that were already read stay valid, because the watch delivers their
+    /// later changes.
     fn failed(&self, attempt: &str, error: &ClientError) -> Error {
         match (cause(error), self.at) {
             (Cause::Compacted, Some(revision)) => Error::transient(format!(

@@ -19,8 +19,8 @@ use crate::yaml::Section;
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdSettings {
-    /// The prefix of every key. In Teleport's layout it begins with a slash. In the raw layout it is as configured, or
-    /// `None` in a destination that uses the source's prefix.
+    /// The prefix of every key. In Teleport's layout it begins with a slash. In the raw layout it is exactly as
+    /// configured. `None`: this is a raw destination that uses the source's prefix.
     pub prefix: Option<String>,
     /// All other options, without stream and prefix.
     pub options: Options,

@@ -1,9 +1,9 @@
 //! The control side of a destination: reads and changes the records of streams, in one transaction each.
-//! [`crate::backends::conditional`] decides what changes.
+//! [`crate::backends::conditional`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
-//! data and positions in one transaction; [`super::ledger`] says what it compares. If a source transaction is larger
-//! than the cluster accepts, several commits write it, each with its position.
+//! data and positions in one transaction; [`super::ledger`] describes the conditions of that transaction. If a source
+//! transaction is larger than the cluster accepts, several commits write it, each with its position.
 
 use std::sync::Arc;
 
@@ -122,8 +122,8 @@ impl Records for Prefix {
         false
     }
 
-    /// Claims a lane in one transaction. For a new stream, `alone` is the revision at which driftless found that no
-    /// other stream writes to the same keys. If any stream was created or claimed after that revision, returns `None`.
+    /// Claims a lane in one transaction. Before it creates a stream, driftless checks that no other stream writes to
+    /// the same keys; `alone` is the revision of that check. Returns `None` if any stream was created or claimed since.
     async fn claim(
         self: &Arc<Self>,
         claim: &Claim,

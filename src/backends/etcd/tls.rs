@@ -17,8 +17,8 @@ use crate::tls::{Check, Verifier, certificates};
 
 /// LIMIT: the time between two keep-alives. etcd refuses them if they come more often than every five seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// LIMIT: how long a peer may take to answer a keep-alive. With [`KEEP_ALIVE`], a silent peer is given up within 15
-/// seconds.
+/// LIMIT: how long a peer may take to answer a keep-alive. driftless detects a dead peer within [`KEEP_ALIVE`] plus
+/// this time: 15 seconds.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: the HTTP/2 flow-control window of a stream, in bytes. It allows 25 MB/s at a round trip of 80 ms.
 const STREAM_WINDOW: u32 = 2 << 20;

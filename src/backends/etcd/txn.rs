@@ -1,7 +1,8 @@
 //! Converts a commit's changes into operations of one transaction. Pure: the caller passes the clock and the leases.
 //!
-//! Invariant: the operations name no key twice, because etcd refuses that, and never overwrite our own records. A row
-//! that has already expired is deleted instead of written. Otherwise it could stay forever, or come back.
+//! Invariants: no key appears in two operations, because etcd refuses that. No operation overwrites driftless' own
+//! records. A row that has already expired is deleted instead of written; otherwise the row could stay forever, or come
+//! back.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -25,7 +26,7 @@ pub struct Folded<'a> {
     keys: &'a Keys,
     /// Stored keys, each with what happens to it.
     rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
-    /// Whether the commit also deletes all other keys of the layout.
+    /// Whether the commit clears the destination: it deletes all keys of the layout, except those that it writes.
     pub clears: bool,
     /// The buckets of expiry times for which the rows need a lease.
     pub buckets: BTreeSet<Bucket>,

@@ -43,8 +43,8 @@ impl Version {
         }
     }
 
-    /// Returns whether the server sends a progress notification only after all events up to its revision. Then a stream
-    /// can continue from that revision. Older servers could name revisions that they had not delivered.
+    /// Returns whether progress notifications are reliable: a notification for revision N follows all events up to N.
+    /// Then a stream can continue from N. Older servers could send the notification ahead of those events.
     pub fn progress_is_in_order(self) -> bool {
         self.has(PROGRESS)
     }

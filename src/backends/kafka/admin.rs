@@ -17,8 +17,8 @@ use crate::model::Finding;
 const MAX_RECORD: usize = 8 << 20;
 /// How long a change is safe from compaction in a topic that driftless creates: seven days, in milliseconds.
 const HISTORY_MS: &str = "604800000";
-/// How often the state topic begins a new segment, in milliseconds. Compaction skips the newest segment, and each
-/// process reads the whole state topic when it starts.
+/// How often the state topic begins a new segment, in milliseconds. Each process reads the whole state topic at its
+/// start. Compaction skips the newest segment, so that segment must stay small.
 const STATE_SEGMENT_MS: &str = "600000";
 
 /// The settings of an existing topic that matter to driftless.
@@ -64,7 +64,8 @@ impl<'t> Admin<'t> {
         }
     }
 
-    /// Returns the settings of the topic; `None` if it does not exist. `state` is the capture's state, if any.
+    /// Checks both topics. Returns the settings of the topic that holds the changes; `None` if that topic does not
+    /// exist. `state` is the capture's state, if any.
     ///
     /// # Errors
     /// Config, if a topic is not compacted, or if the number of partitions does not fit the configuration.
@@ -131,7 +132,7 @@ impl<'t> Admin<'t> {
     }
 }
 
-/// Fails if the configuration has a different number of partitions than the capture began with.
+/// Fails if the configured number of partitions has changed since the capture began.
 pub(super) fn refuse_other_partitions(topic: &Topic, state: &State) -> Result<()> {
     let (began, configured) = (state.ends.len(), usize::from(topic.options.partitions));
     if began == configured {

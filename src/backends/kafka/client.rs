@@ -134,7 +134,7 @@ pub(super) fn code(error: &KafkaError) -> Code {
     }
 }
 
-/// Whether a broker refuses the login or a permission, or the client refuses the broker's certificate.
+/// Whether `code` means that a broker denied the login or a permission, or that TLS failed (a bad certificate, say).
 pub(super) fn is_refusal(code: Code) -> bool {
     matches!(
         code,

@@ -1,7 +1,8 @@
 //! Reads and writes Teleport's items in the bodies of a topic. Expiries have nanoseconds, and a revision can be any
 //! bytes.
 //!
-//! A body begins with its *prefix*, the expiry and the revision in bincode's standard encoding. The rest is the value.
+//! A body is a *prefix* followed by the item's value. The prefix holds expiry and revision in bincode's standard
+//! encoding.
 
 use std::borrow::Cow;
 

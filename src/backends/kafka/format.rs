@@ -1,8 +1,8 @@
 //! Writes a change as a record of Kafka, and reads it back. Pure.
 //!
-//! A record's key and value are for other programs. The JSON formats use Debezium's layout, as Kafka Connect's
-//! `JsonConverter` writes them. The header [`HEADER`] has what driftless needs to restore the exact row. The header
-//! also says where the body is, so a reader need not know the format.
+//! A record's key and value are meant for consumers other than driftless. The JSON formats use Debezium's layout, as
+//! written by Kafka Connect's `JsonConverter`. The header [`HEADER`] has what driftless needs to restore the exact row.
+//! The header also says where the body is, so a reader need not know the format.
 
 use std::ffi::CStr;
 use std::io::Write as _;
@@ -65,8 +65,8 @@ pub(super) enum Effect<'a> {
     Item { prefix: &'a [u8], start: usize, end: usize },
     /// Removes the key.
     Delete,
-    /// A record without a value, so that compaction removes the key. It follows each [`Effect::Delete`] that has a
-    /// value.
+    /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
+    /// [`Effect::Delete`].
     Tombstone,
 }
 

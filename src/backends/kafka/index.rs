@@ -1,8 +1,8 @@
-//! The newest row of each key in some partitions. Kafka cannot look up a key, so driftless reads the partitions into a
-//! temporary SQLite file. All functions block.
+//! An index that holds the newest row of each key, for a set of partitions. Kafka cannot look up a key, so driftless
+//! reads the partitions into a temporary SQLite file. All functions block.
 //!
-//! Only copies, comparisons, clears and patches need the file. It holds secrets, so only its owner may read it, and it
-//! is unlinked at once: its space is freed when the process ends, even after a crash.
+//! Only copies, comparisons, clears and patches need the file. The file holds secrets, so only its owner may read it.
+//! driftless unlinks the file at once, so that the space is freed when the process ends, even after a crash.
 
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -36,8 +36,8 @@ pub(super) struct Index {
     /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
     folder: PathBuf,
     rows: Mutex<Option<Rows>>,
-    /// The end of each partition after this process's last commit. Reads wait for these records, because a commit
-    /// becomes visible a moment after Kafka has acknowledged it.
+    /// The end of each partition after this process's last commit. A read waits until it has reached these ends,
+    /// because a commit becomes visible only a moment after Kafka has acknowledged it.
     written: Mutex<Vec<LogPosition>>,
 }
 

@@ -1,9 +1,9 @@
 //! Reads the committed records of some partitions, and detects when it has read everything before a *target* offset.
 //!
-//! The offset of the last record cannot always show that. The remaining offsets may belong to transaction markers, or
-//! to records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
-//! partition". That event has no offset. It proves only that the reader has passed the end that the partition had when
-//! the consumer opened. If the target is beyond that end, the reader opens a new consumer.
+//! The last record may lie well before the target: the offsets in between may belong to transaction markers, or to
+//! records that compaction has removed. So the reader also uses the consumer's position, and the event "end of
+//! partition". That event has no offset. It proves only that the reader has reached `end_at_open`: the partition's end
+//! at the time when the consumer opened. If the target is beyond `end_at_open`, the reader opens a new consumer.
 
 use std::collections::BTreeMap;
 use std::ptr;
@@ -108,7 +108,7 @@ impl Reader {
     }
 
     /// Passes the next record to `each`, if one arrives within `wait`. `targets` are the offsets that the reader must
-    /// reach. All transactions before them must have ended.
+    /// reach. No transaction may still be open before a target.
     ///
     /// # Errors
     /// Any error of `each`, with the record's offset. Transient, if the reader cannot get to a target.

@@ -1,7 +1,7 @@
 //! The control side of the capture: claims a topic, and reads and removes the stream's record.
 //!
-//! All captures of a topic have the same `transactional.id`. When a new producer takes it, Kafka ends the open
-//! transaction of the previous producer, and refuses its later transactions. This fences the previous owner.
+//! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
+//! previous producer: Kafka ends its open transaction, and refuses its later transactions.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -128,8 +128,8 @@ impl KafkaSink {
         Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane))))
     }
 
-    /// Waits until readers see the claim with this epoch. Otherwise the next session could mistake it for the claim of
-    /// another process.
+    /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
+    /// process made this claim.
     fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < REQUEST_TIMEOUT {

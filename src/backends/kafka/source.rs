@@ -25,14 +25,15 @@ use crate::source::{Fut, Source, Tail};
 
 /// How long the tail waits for a record before it checks whether the engine has dropped it.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
-/// LIMIT: changes in a batch. The batch stores a position for each change, which its size in bytes does not include.
+/// LIMIT: changes in a batch. The limit in bytes is not enough, because it ignores the position stored with each
+/// change.
 const MAX_CHANGES: usize = 4_096;
 
 /// One partition of a topic. All methods block.
 pub(super) struct Partition {
     pub(super) topic: Arc<Topic>,
     pub(super) index: u16,
-    /// The value of [`State::contents`] that the destination can take.
+    /// What the topic must hold for this destination, such as `teleport`; see [`State::contents`].
     pub(super) contents: String,
 }
 

@@ -23,7 +23,7 @@ pub(super) const STATE: &str = "state";
 pub(super) const TABLE: &str = "table/";
 
 /// LIMIT: if [`State::complete`] is older than this many microseconds, its age counts as lag. A running capture renews
-/// `complete` every three seconds. A smaller limit would turn a small difference between two clocks into lag.
+/// `complete` every three seconds. With a smaller limit, clock skew between two machines would appear as lag.
 const MAX_SILENCE: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
@@ -44,7 +44,7 @@ impl LogPosition {
         Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
     }
 
-    /// Decodes what [`Self::position`] has encoded; `None` if `position` is not a position in a topic.
+    /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
     pub(super) fn of(position: &Position) -> Option<Self> {
         let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
         Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
@@ -76,7 +76,7 @@ pub(super) struct State {
     pub(super) complete: Option<Micros>,
     /// The capture's lag in milliseconds.
     pub(super) lag_ms: u64,
-    /// The body of each auth server's newest heartbeat as base64, by its key.
+    /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
     pub(super) heartbeats: BTreeMap<String, String>,
     /// The stream that writes the topic; `None` after `forget`.
     pub(super) stream: Option<Stream>,

@@ -50,7 +50,7 @@ impl Role {
         if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
     }
 
-    /// Returns the id that the rows of `table` must have.
+    /// Returns the current id of `table`. A row with another id was written before the table was altered.
     fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
         match self {
             Self::Capture(catalog) => catalog.id(table),
@@ -68,8 +68,7 @@ impl Role {
         if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
     }
 
-    /// Fails if this is an applier. Call it for a row that was written before `table` was altered; only the capture may
-    /// continue after such a row.
+    /// Handles a row that was written before `table` was altered: fails for an applier, and succeeds for the capture.
     fn refuse_other_shape(&self, table: &Table) -> Result<()> {
         if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
     }
@@ -143,8 +142,8 @@ impl Store for KafkaStore {
         })
     }
 
-    /// For the capture, a row that was written before its table was altered counts as missing. So a resync writes it
-    /// again.
+    /// For the capture, skips each row that was written before its table was altered. The row then counts as missing,
+    /// so a resync writes it again.
     fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
         let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
@@ -169,9 +168,9 @@ impl Store for KafkaStore {
     }
 }
 
-/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must tell these from the
-/// heartbeats of a cluster that runs on its destination. For that it needs all of them, not only those in its own
-/// partition.
+/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must distinguish these
+/// copied heartbeats from those of a Teleport cluster that runs on the destination. So the applier needs the heartbeats
+/// of all partitions, not only of its own.
 pub(super) struct Heartbeats(pub(super) Arc<Topic>);
 
 impl Heartbeats {

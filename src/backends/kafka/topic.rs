@@ -51,7 +51,7 @@ impl Cluster {
         self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
     }
 
-    /// Returns the attempt for an error message: `<verb> topic <topic> at <brokers>`.
+    /// Describes an operation for an error message: `<verb> topic <topic> at <brokers>`.
     pub(super) fn attempt(&self, verb: &str, topic: &str) -> String {
         format!("{verb} topic {topic} at {}", self.connection.brokers)
     }
@@ -105,8 +105,8 @@ impl Metadata {
 struct StateReader {
     reader: Option<Reader>,
     metadata: Metadata,
-    /// The outcome of the last read: a time, and the error if the read failed. A request that began by that time reuses
-    /// the outcome, and does not read again.
+    /// The cached outcome of the last read: the time until which it is valid, and the error if the read failed. A call
+    /// to [`Topic::read`] that began by that time returns this outcome, and does not read again.
     last: Option<(Instant, Option<(Fault, String)>)>,
 }
 
@@ -153,7 +153,7 @@ impl Topic {
         format!("{}.driftless", self.options.topic)
     }
 
-    /// Returns the attempt for an error message about this topic, see [`Cluster::attempt`].
+    /// Describes an operation on this topic for an error message, see [`Cluster::attempt`].
     pub(super) fn attempt(&self, verb: &str) -> String {
         self.cluster.attempt(verb, &self.options.topic)
     }
@@ -229,7 +229,8 @@ impl Topic {
         Ok(())
     }
 
-    /// Returns the table with this id. If `metadata` lacks the table, reads the state again into it. Blocks.
+    /// Returns the table with this id. If `metadata` lacks the table, refreshes `metadata` from the state topic.
+    /// Blocks.
     pub(super) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
         static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
         if id == 0 {

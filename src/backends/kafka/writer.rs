@@ -1,10 +1,11 @@
 //! Writes each commit of the capture as one transaction of Kafka: first the changes, then the state.
 //!
 //! The topic gets only whole rows and deletes of single keys. So compaction loses nothing, and no partition depends on
-//! another. The writer completes a patch from the topic's own rows, and turns a clear into one delete for each key.
+//! another. The writer turns a patch into a whole row, using the previous row in the topic. It turns a clear into one
+//! delete for each key.
 //!
-//! After any error the writer is unusable. The next claim makes Kafka end the open transaction, and then reads from the
-//! state whether it was committed.
+//! After any error the writer is unusable. The next claim makes Kafka end the open transaction. The state then shows
+//! whether that transaction was committed.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ const OVERHEAD: usize = 256;
 /// until it is sent.
 const GROUP: usize = 4096;
 /// LIMIT: records that wait in the client's queue. One thread of the client compresses them all. With a longer queue,
-/// the writer would only take processor time and cache from that thread.
+/// the writer would run ahead, and only compete with that thread for processor time and cache.
 const MAX_QUEUED: usize = 3 * GROUP;
 
 /// LIMIT: heartbeats in the state. A cluster has few auth servers, but every replaced server leaves an entry behind.
@@ -124,9 +125,9 @@ impl Transactions {
         }
     }
 
-    /// Processes Kafka's answers for one batch of records, or sleeps if none has arrived. It does not wait in the
-    /// client's `poll`, which busy-waits for any fraction of a millisecond. That would take a core from the sending
-    /// threads.
+    /// Processes Kafka's answers for one batch of records, or sleeps if none has arrived. Does not wait in the client's
+    /// `poll`, because `poll` spins during waits of less than a millisecond. The spinning would take a core from the
+    /// sending threads.
     fn take_answers(&self) {
         let unanswered = self.producer.in_flight_count();
         self.producer.poll(Duration::ZERO);
@@ -226,7 +227,8 @@ impl Lane {
         Ok(())
     }
 
-    /// Fails if the topic has lost records, so that the next claim repairs it. Warns of new partitions.
+    /// Fails if the topic has lost records; the next claim then repairs the topic. Warns if the topic has new
+    /// partitions.
     fn inspect(&mut self) -> Result<()> {
         if self.inspected.is_some_and(|(last, _)| last.elapsed() < INSPECT_EVERY) {
             return Ok(());
@@ -300,8 +302,9 @@ impl Lane {
         })
     }
 
-    /// Sends puts and deletes in groups that are sorted by partition. Then the records of each batch are neighbours in
-    /// memory, which makes the client faster. A group has one table, and the changes of a partition keep their order.
+    /// Sends puts and deletes in groups: takes up to [`GROUP`] changes of one table, and sorts them by partition. The
+    /// records of a partition then lie together in memory, which makes the client faster. The changes of a partition
+    /// keep their order.
     fn write_by_partition(&mut self, changes: &Changes, now: Micros) -> Result<()> {
         let (mut rows, mut group) = (rows_of(changes).peekable(), Vec::new());
         while let Some(&Row { table, .. }) = rows.peek() {
@@ -392,7 +395,8 @@ impl Lane {
         self.transactions.send(if has_value { record.payload(&value[..]) } else { record })
     }
 
-    /// Adds a heartbeat to the state. A delete of its key does not remove it: a destination may still have the row.
+    /// Adds an auth server's heartbeat to the state. The entry stays even after the source deletes the row, because a
+    /// destination may still have that row.
     fn note_heartbeat(&mut self, row: Row<'_>) {
         let all = &mut self.state.heartbeats;
         all.insert(String::from_utf8_lossy(row.key).into_owned(), STANDARD.encode(row.body));
@@ -404,8 +408,8 @@ impl Lane {
     }
 }
 
-/// Returns the changes in order. Sets the commit time to 0 in each row that was read from a store, so that its record
-/// is marked as part of a snapshot.
+/// Returns the changes in order. A row that was read from a store gets the commit time 0, which marks its record as
+/// part of a snapshot.
 fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
     changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
 }

@@ -1,8 +1,8 @@
 //! Encodes and decodes the bodies of the reference backend. A body is a version and two fields. A patch may omit a
 //! field, which then stays unchanged.
 //!
-//! Layout: version as u64 BE, then per field a tag (`v` value, `u` unchanged) and, for a value, u32 BE length and
-//! bytes.
+//! Layout: the version (u64, big-endian), then the fields. A field is either `u` (unchanged), or `v` followed by the
+//! value's length (u32, big-endian) and the value.
 //!
 //! The version is the number of the write that made the body, and is unique in a `World`. So a test can tell which
 //! write made a body. Bodies have no time and do not expire.

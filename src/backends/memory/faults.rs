@@ -52,8 +52,9 @@ pub enum Outcome {
     /// The call changes nothing, and the caller gets an error. If the call stages or commits changes, the writer's
     /// connection breaks, too.
     Reject,
-    /// The call takes effect, but the connection breaks before the answer. The same happens to commits that were sent
-    /// after it. Only for claims, heartbeats and commits: for other calls this is the same as [`Outcome::Reject`].
+    /// The call takes effect, but the connection breaks before the answer. Commits that are queued behind the call may
+    /// take effect too, and also get no answer. For a call other than a claim, a heartbeat or a commit, this is the
+    /// same as [`Outcome::Reject`].
     AnswerLost,
     /// The caller gets an error, but the commit takes effect later, when the test calls
     /// [`super::MemorySink::land_late`]. For a call that is not a commit, this is the same as [`Outcome::Reject`].
@@ -125,8 +126,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Returns `Ready` when the call may continue. Until then it counts the polls, and makes sure that the call is
-    /// polled again.
+    /// Returns `Ready` when the call may continue. Otherwise returns `Pending`, and arranges for the task to be woken.
+    /// Each poll counts down an [`Outcome::Slow`].
     pub(super) fn poll(&mut self, faults: &mut Faults, cx: &Context<'_>) -> Poll<()> {
         match &mut self.outcome {
             Outcome::Slow(polls) if *polls > 0 => {

@@ -1,8 +1,7 @@
-//! Converts a write into a change in the log and a version of its row. Pure.
+//! Applies a write: adds a change to the log, and a new version to the row. Pure.
 //!
-//! A version's position is the end of the shard's previous transaction, plus the number of the change within its own
-//! transaction. So a test can tell for each row whether a checkpoint in the middle of a transaction includes its
-//! change.
+//! Each version has a position: the end of the shard's previous transaction, plus n for the n-th change after that. So
+//! a test can tell which versions a checkpoint includes, even if the checkpoint lies inside a transaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ pub struct Landed {
     pub checkpoint: Checkpoint,
     /// Names of the tables that the commit cleared.
     pub cleared: Vec<String>,
-    /// The rows that the commit wrote or removed, after it cleared tables.
+    /// The rows that the commit wrote or removed. If the commit also cleared tables, it did that first.
     pub rows: Written,
     /// Whether the commit came late ([`Outcome::Late`]): its writer had already got an error, or was dropped.
     pub late: bool,

@@ -1,8 +1,8 @@
 //! Implements `Source` for a memory source: reads the head, pins it, and checks that a tail can start at its position.
 //!
 //! The first pin creates a slot, as in PostgreSQL. The slot records how far the stream has released the log. A position
-//! is lost if it is before the slot, before the oldest transaction in the log, after the head, or in another lineage
-//! (history).
+//! is lost in four cases: it is before the slot, before the oldest transaction in the log, after the head, or from
+//! another lineage (history) of the source.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -73,8 +73,8 @@ impl State {
         (head, self.last_head)
     }
 
-    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and the checkpoint to start
-    /// from: `from`, plus `End` for each ancestor partition that `from` does not list.
+    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a completed copy of
+    /// `from`. The copy also lists the missing ancestors of the partitions in `from`, each at `End`.
     fn connect(&mut self, from: &Checkpoint, pool: &Pool) -> Result<(u64, Checkpoint)> {
         self.data.prove(from)?;
         self.pool = Some(pool.clone());
@@ -117,7 +117,8 @@ impl Data {
         Ok(())
     }
 
-    /// Returns all ancestors of the partitions in `from`. A stream that is at `from` has read them to their end.
+    /// Returns all ancestors of the partitions in `from`. A stream at `from` has already read these ancestors
+    /// completely.
     pub(super) fn passed(&self, from: &Checkpoint) -> BTreeSet<PartitionId> {
         let mut passed = BTreeSet::new();
         // Children come after their parents in the list, so one pass from its end finds all ancestors.

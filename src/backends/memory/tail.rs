@@ -1,8 +1,9 @@
-//! The stream of a memory source. It delivers transactions in order, and the children of a shard after the shard.
+//! The stream of a memory source. It delivers transactions in order, and finishes a shard before it begins the shard's
+//! children.
 //!
 //! A batch holds consecutive changes of one shard, and ends when it is full. So it may end within a transaction; then
-//! the next batch continues there. A transaction without changes becomes a batch without changes, the keepalive of this
-//! backend. `next` takes a batch from the pool before it advances, so dropping its future loses nothing.
+//! the next batch continues there. An empty transaction becomes an empty batch, which serves as a keepalive. `next` is
+//! cancel-safe: it advances only after it has got a batch from the pool.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -44,7 +44,7 @@ pub struct Version {
     pub transaction: u64,
     /// The partition whose log has the change.
     pub partition: PartitionId,
-    /// The position in that partition, right after the change.
+    /// The position in `partition`, right after the change.
     pub position: Position,
     /// The body of the row; `None` if the transaction removed the row.
     pub body: Option<Arc<[u8]>>,
@@ -299,7 +299,8 @@ impl World {
     }
 
     /// Restores a backup, and breaks all connections. With `new_lineage`, the partitions get other names, as after a
-    /// recovery that starts a new history. Without it, only the positions show that the source has lost changes.
+    /// recovery that starts a new history. Otherwise the names stay, and a stream can detect the lost changes only by
+    /// comparing positions.
     pub fn restore(&self, backup: &Backup, new_lineage: bool) {
         let mut state = self.lock();
         state.data = backup.0.clone();

@@ -35,8 +35,8 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Copies the commit out of the engine's batches. A sink must release the batches when it answers, because the
-    /// source waits for free batches.
+    /// Copies the commit's changes, so that the commit no longer holds the engine's batches. A sink must release those
+    /// batches when it answers, because the source waits for free batches.
     fn owned(self) -> Self {
         let (number, changes) = (self.commit.number, owned(&self.commit.changes));
         let (forget, upto) = (self.commit.forget.clone(), self.commit.upto.clone());

@@ -22,7 +22,7 @@ pub const VERSIONS: &str = "public.audit_version";
 
 /// Teleport's UUID namespace for hashing a session id that is not itself a UUID.
 const SESSION_NAMESPACE: Uuid = Uuid::from_u128(0xe481_e221_77b0_4b9e_be98_bc2e_486b_751b);
-/// LIMIT: the earliest time that driftless writes, in microseconds since 1970: the year 1, which is Go's zero time.
+/// LIMIT: the earliest event time that driftless writes: the year 1, Go's zero time. In microseconds since 1970.
 const EARLIEST: Micros = -62_135_596_800_000_000;
 
 /// The name, the type's object id, the type's name and the output function of each column.

@@ -196,8 +196,8 @@ impl Server {
         Ok(answer.and_then(|row| row.try_get::<_, String>(0).ok()).map(|id| format!("pg/{id}")))
     }
 
-    /// Drops the replication slot and the publication. If driftless may not drop one, its finding has the statement for
-    /// the operator to run.
+    /// Drops the replication slot and the publication, and returns a finding for each. If driftless may not drop one of
+    /// them, the finding contains the statement that the operator must run.
     async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
         let client = self.endpoint.session(&Session::ADMIN).await?;
         let (slot, publication) = (self.options.slot(), self.options.publication());

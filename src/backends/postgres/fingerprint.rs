@@ -1,8 +1,8 @@
-//! Computes and compares fingerprints of a table's definition. They reveal row changes that are missing in the stream.
+//! Computes and compares fingerprints of a table's definition. A difference can show that the stream lacks changes.
 //!
 //! The stream lacks changes in two cases, and the server reports neither:
 //! - A table was taken out of the publication and added again. The changes in between never arrive.
-//! - A statement changed values in existing rows, but the server streams no such change:
+//! - A schema change altered the values of existing rows, and the server streams no row changes for it. Examples:
 //!   `alter column … type … using …` with the same type, a column that was dropped and added again, two columns that
 //!   swapped names, a renamed enum label.
 //!
@@ -133,8 +133,8 @@ fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     part.split(',').map(column).collect()
 }
 
-/// Whether a column name now has another `attnum`. A dropped column does not count, because that change stops the
-/// stream.
+/// Whether a column has another number (`attnum`) in `now` than in `before`. Columns are matched by name. A dropped
+/// column does not count, because dropping a column stops the stream.
 fn has_moved_column(before: &str, now: &str) -> bool {
     let now = columns(now);
     let is_at = |attnum: usize, name: &str| now.get(attnum).is_some_and(|(other, ..)| *other == name);
@@ -146,8 +146,8 @@ fn has_changed_type(before: &str, now: &str) -> bool {
     columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
 }
 
-/// Whether a rewrite of the table may have filled a column in existing rows. That is so if the catalog holds no value
-/// of the column for older rows (no `+` flag), and the column is new or had that flag before.
+/// Whether a table rewrite may have written a column's values into existing rows. True if a new column lacks the `+`
+/// flag, or if an old column has lost the flag. See [`columns`] for the flag's meaning.
 fn has_backfilled_column(before: &str, now: &str) -> bool {
     let before = columns(before);
     let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);

@@ -13,8 +13,8 @@ use crate::yaml::Secret;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
-/// LIMIT: hexadecimal digits of the hash that keeps shortened names unique. 32 bits are enough for the few streams of
-/// one server.
+/// LIMIT: length of the hash at the end of a shortened or altered slot name, in hexadecimal digits. 32 bits are enough
+/// to keep the names of one server's few streams unique.
 const HASH_DIGITS: usize = 8;
 
 /// How a connection authenticates: the values of Teleport's `auth_mode`.
@@ -98,9 +98,9 @@ impl Options {
         if self.is_audit { Layout::Teleport } else { self.layout }
     }
 
-    /// Returns the name of this stream's replication slot: `driftless_<name>`. If PostgreSQL does not accept that name,
-    /// driftless replaces characters or shortens it, and appends a hash of the stream's name. So no two streams share a
-    /// slot.
+    /// Returns the name of this stream's replication slot: `driftless_<name>`. If PostgreSQL would not accept that
+    /// name, driftless replaces the invalid characters and shortens the name as needed. It then appends a hash of the
+    /// stream's name, so that no two streams share a slot.
     pub fn slot(&self) -> String {
         object_name(&self.stream)
     }

@@ -3,8 +3,10 @@
 //!
 //! A body is the `TupleData` of pgoutput: the number of columns (u16), then a tag for each column. The tags are `n`
 //! null, `u` unchanged, `t` text and `b` binary. After `t` and `b` follow a length (u32) and that many bytes. All
-//! numbers are big-endian. A raw key is the key columns in key order, each as a length (u32) and the bytes that it has
-//! in the body. In the Teleport layout it is just the bytes of its only column.
+//! numbers are big-endian.
+//!
+//! A raw key is a row's key columns, in key order. Each column is a length (u32), then the column's bytes from the
+//! body. In the Teleport layout the key has one column, and the raw key is that column's bytes, without a length.
 //!
 //! The server omits a large value that an UPDATE did not change, and sends `u` instead. A body with omitted values is a
 //! patch.

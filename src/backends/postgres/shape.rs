@@ -52,9 +52,9 @@ pub struct Shape {
     pub identity_index: Option<String>,
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
-    /// The table's file numbers (`relfilenode`) if the server has ever rewritten the table, otherwise empty. They
-    /// reveal a rewrite, which moves the value of [`Column::older`] from the catalog into the rows. `None` if an
-    /// earlier release of driftless recorded the shape.
+    /// The table's file numbers (`relfilenode`) if the server has ever rewritten the table, otherwise empty. Changed
+    /// numbers show a new rewrite. A rewrite moves the value of [`Column::older`] from the catalog into the rows.
+    /// `None` if an earlier release of driftless recorded the shape.
     pub rewritten: Option<String>,
     /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Not
     /// serialized: set only when a stream's table is read from the catalog.
@@ -66,8 +66,8 @@ pub struct Shape {
     pub heap: [u32; 3],
     /// Storage parameters (`fillfactor='90'`), separated by commas; empty for none.
     pub options: String,
-    /// The text after `PARTITION BY`; `None` for a table that is not partitioned. driftless reads and writes the rows
-    /// of all partitions through this table.
+    /// The text after `PARTITION BY`; `None` for a table that is not partitioned. driftless reads and writes rows
+    /// through the partitioned table, not through its partitions.
     pub partition_key: Option<String>,
     /// The tables that this one inherits from, qualified and quoted; empty for partitions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -110,8 +110,8 @@ pub struct Column {
     pub identity: Option<char>,
     /// The column's default, as an SQL expression.
     pub default: Option<String>,
-    /// The column's value, as text, in rows that existed before the column was added (`pg_attribute.attmissingval`).
-    /// `None` if the catalog has no such value. It may differ from the column's current default.
+    /// The value, as text, that existing rows got when the column was added (`pg_attribute.attmissingval`). The value
+    /// may differ from the column's current default. `None` if the catalog has no such value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub older: Option<String>,
     /// The last transaction that altered the column (`pg_attribute.xmin`). Not serialized.
@@ -148,7 +148,7 @@ pub struct Column {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Generated {
-    /// Name, type and other properties. Its `default` is the expression that computes the value.
+    /// The column's name, type and other properties. `column.default` is the expression that computes the value.
     pub column: Column,
     /// Whether the value is computed when the row is read, not when it is written (`VIRTUAL`, since version 18).
     pub is_virtual: bool,
@@ -385,7 +385,7 @@ impl Shape {
 pub struct Shapes(Mutex<Vec<(Arc<Table>, Arc<Shape>)>>);
 
 impl Shapes {
-    /// LIMIT: number of cached shapes. Beyond it, the cache drops the oldest, and decodes it again when it is needed.
+    /// LIMIT: number of cached shapes. A full cache drops its oldest shape, and decodes that shape again if needed.
     const KEPT: usize = 1024;
 
     /// Returns the shape of `table`. Cheap if the last call was for the same table.

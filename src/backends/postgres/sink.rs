@@ -33,8 +33,8 @@ use crate::store::Store;
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
 const CHANGES: usize = 32_768;
-/// LIMIT: bytes in one commit. Larger commits were not faster, and hold row locks longer. Much smaller commits would
-/// write hot rows more often: a row that changes several times within one commit is written once.
+/// LIMIT: bytes in one commit. Larger commits were no faster in measurements, and they hold row locks longer. Much
+/// smaller commits would write hot rows more often: a row that changes several times within one commit is written once.
 const BYTES: usize = 12 << 20;
 /// LIMIT: the size of a commit is at most the memory budget divided by this number. A commit is in memory three times:
 /// as rows, as statement parameters and as socket data. Meanwhile a second commit may be in flight, and the lane

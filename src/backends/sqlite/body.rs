@@ -107,7 +107,7 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
     .encode(out)
 }
 
-/// Returns whether two SQLite bodies have the same value (NULL and an empty value differ), expiry time and revision.
+/// Returns whether two SQLite bodies have the same value, expiry time and revision. NULL differs from an empty value.
 pub fn same(a: &[u8], b: &[u8]) -> Result<bool> {
     let (a, b) = (Body::decode(a)?, Body::decode(b)?);
     // Equal texts are equal times, even if they cannot be read: one broken time must not stop a comparison.

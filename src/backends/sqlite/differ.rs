@@ -1,5 +1,5 @@
-//! Follows a backend that keeps no log (`events_off`): after a commit it reads the whole table again, and compares it
-//! with what it read before.
+//! Follows a backend that keeps no log (`events_off`): after a commit, driftless scans the whole table again, and
+//! compares the rows with the previous scan.
 //!
 //! Each such scan is a "pass". Between passes, driftless remembers one digest per key, in key order, so that a pass
 //! merges two sorted lists. It reads the table in pages, each in a short transaction. So a pass may mix several moments
@@ -7,9 +7,8 @@
 //! There is at most one pass per second, and passes take at most a tenth of the time. So this mode notices changes
 //! late.
 //!
-//! Another reader of the table (a first copy, a repair) may copy a row that was created after the last pass and is
-//! deleted before the next. So driftless adds the keys of such rows to the digests at once, and the next pass finds the
-//! delete like any other.
+//! A row may be created and deleted between two passes, so that no pass sees it. But a first copy or a repair may copy
+//! that row meanwhile. So driftless adds each copied key to the digests at once, and the next pass finds the delete.
 //!
 //! The digests exist only in this process. After a restart, driftless cannot know which rows were deleted since its
 //! checkpoint. So the position is lost, and a resync repairs the difference. The code here blocks, so it runs on the
@@ -34,7 +33,7 @@ use super::writer::now;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Op, Position, Steps, Table};
 
-/// LIMIT: the most items of a backend without a log. About 150 bytes are remembered for each.
+/// LIMIT: the maximum number of items in a backend without a log. Each item takes about 150 bytes of memory.
 const MAX_KEYS: usize = 2_000_000;
 const PAGE: usize = 1 << 18;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -77,7 +76,7 @@ pub(super) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
 pub(super) struct Digests {
     pub(super) keys: Arc<Keys>,
     pub(super) pass: u64,
-    /// The file's signature, if nothing was committed during the pass.
+    /// The file's signature (the bytes that a commit changes). `None` if a commit may have happened during the pass.
     pub(super) signature: Option<Signature>,
 }
 

@@ -1,9 +1,9 @@
 //! Follows the log, table `events`: waits for a commit, reads the new events, and checks that none is missing.
 //!
-//! Each read is one short transaction. Between reads, there is no lock and no open transaction. Only the batch that
-//! reaches the end of the log has a mark: a position from which a tail can resume. So the sink gets all changes up to
-//! the end as one unit. The reason: a row may be newer than the event that names it. So a part of the changes could
-//! give the sink a state that the source never had.
+//! Each read is one short transaction. Between reads, there is no lock and no open transaction. A row may be newer than
+//! the event that names it, so applying only some of the changes could give the sink a state that the source never had.
+//! The sink therefore gets all changes up to the end of the log as one unit: only the last batch has a mark, a position
+//! from which a tail can resume.
 //!
 //! The functions here block, so they run on the tail's own thread.
 

@@ -1,17 +1,17 @@
 //! Decides from table `events`, the log, whether driftless has missed a change. Pure rules over ids and times.
 //!
 //! Teleport gives each change the next id (`max + 1`) and removes rows that are older than ten minutes. Our position is
-//! the last row that driftless has read. Each of these facts proves that no change was missed:
+//! the last row that driftless has read. Any one of these facts proves that no change was missed:
 //! - The row at our position still exists. Then Teleport has removed no later row.
-//! - The row with the next id was created less than ten minutes after the row at our position. Our row still existed
-//!   then, so the ids have not restarted, and that row is the next change.
+//! - The row with the next id was created less than ten minutes after the row at our position. Teleport had not yet
+//!   removed the older row by then, so the ids have not restarted, and the newer row is the next change.
 //! - driftless read the log to its end less than five minutes ago. Then all later changes are still there. If the log
 //!   is now empty, or its ids start again at 1, Teleport has only emptied an idle log. A new generation begins.
 //!
 //! Without such a proof, the position is lost. driftless then compares the whole table rather than miss a change.
 //!
 //! The position is also lost if a person has changed rows without writing an event. The file counts its commits, and
-//! each commit of Teleport adds or removes at least one event. So any further commits reveal such a change.
+//! each commit of Teleport adds or removes at least one event. So more commits than such events reveal the change.
 //!
 //! The position contains the time at which driftless last saw the end of the log. So a restarted tail can prove as much
 //! as one that never stopped. There is no clock here: the caller passes all times.
@@ -20,8 +20,8 @@ use super::time;
 
 const SECOND: i128 = 1_000_000_000;
 
-/// If driftless saw the end of the log within this time, Teleport cannot have trimmed an unread event yet. LIMIT: half
-/// of the ten minutes for which Teleport keeps rows, because clocks may differ.
+/// Teleport cannot trim an unread event within this time after driftless has read the log to its end. LIMIT: half of
+/// the ten minutes for which Teleport keeps rows, because clocks may differ.
 pub const RECENT: i128 = 300 * SECOND;
 
 /// The lowest age at which Teleport may remove a row. LIMIT: half a minute below Teleport's ten minutes, because clocks
@@ -43,15 +43,16 @@ pub struct SeenEnd {
     pub first: Option<u64>,
 }
 
-/// A position in the log, right after one row. Its text is `<id>/<created>`. If driftless has seen the log end there,
-/// `/<when>/<counter>/<first>` follows. Each part has a fixed width, so that positions sort by bytes.
+/// A position in the log, right after one row. Its text is `<id>/<created>`. If that row was the newest when driftless
+/// read it, the fields of [`SeenEnd`] follow: `/<when>/<counter>/<first>`. Each part has a fixed width, so that
+/// positions sort by bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPosition {
     /// The id of the row; 0 before the first row.
     pub id: u64,
     /// When the row with this id was created, in nanoseconds.
     pub created: i128,
-    /// When driftless last saw the log end at this position, and the file's state at that time.
+    /// When driftless last saw that this position is the end of the log, and the file's state at that time.
     pub seen: Option<SeenEnd>,
 }
 
@@ -128,8 +129,8 @@ pub enum Verdict {
     Lost(&'static str),
 }
 
-/// Decides whether the log still has every change after `cursor`. `elapsed`: nanoseconds since the log was last known
-/// to end at `cursor`; `None` if it never was.
+/// Decides whether the log still has every change after `cursor`. `elapsed`: nanoseconds since driftless last saw that
+/// `cursor` is the end of the log; `None` if it never saw that.
 pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Verdict {
     // The counter wraps around. So growth by more than half of its range means that the file was set back.
     if cursor.seen.is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0) {

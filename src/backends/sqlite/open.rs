@@ -1,7 +1,7 @@
 //! Checks the configured path of a SQLite backend, before driftless opens the database.
 //!
-//! If the configured directory is wrong, `teleport backend clone` copies a new, empty backend, and reports success.
-//! driftless reports an error that says where the database probably is. Only a destination's file may be missing.
+//! A wrong directory must not pass for an empty backend, as it does in `teleport backend clone`. So driftless reports
+//! an error that says where the database probably is. Only a destination's file may be missing.
 
 use std::fs;
 use std::path::Path;
@@ -37,8 +37,8 @@ pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
     }
 }
 
-/// Checks the path like [`locate`], but before the file is needed. Returns `None` if the file is missing or unusable:
-/// that is no error yet, because its disk may be mounted later.
+/// Checks the path like [`locate`], but before the file is needed. A missing or unusable file gives `None` instead of
+/// an error, because its disk may be mounted later.
 pub fn locate_early(options: &Options, role: Role) -> Result<Option<Reader>> {
     match locate(options, role) {
         Err(error) if error.fault() == Fault::Refused => Ok(None),

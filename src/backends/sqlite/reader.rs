@@ -12,15 +12,15 @@
 //! - With a rollback journal, the connection is kept, because it holds no lock between transactions.
 //! - With `-wal` and `-shm`, each transaction has its own connection. SQLite checkpoints the WAL into the file when the
 //!   last connection closes. A connection that we keep open would prevent that.
-//! - The result of an `immutable` read counts only if file and log are the same afterwards. Opening the file in any
-//!   other way would create `-wal` and `-shm`.
+//! - In WAL mode without `-shm`, only an `immutable` read creates no files. It takes no lock, so the reader discards
+//!   the result if the database or its `-wal` changed meanwhile.
 //!
-//! A sink is our own file, so it is opened for reading and writing, though nothing is written here. If a driftless
-//! process was killed within a commit, it has left a journal, and only a connection that may write can roll that back.
+//! A sink's file is opened for reading and writing, though the reader writes nothing. A driftless process that is
+//! killed during a commit leaves a rollback journal, and only a writable connection can roll that commit back.
 //!
-//! A plain read-only connection to a WAL database would create `-shm`. One race remains: a writer may close the file
-//! between our look at `-wal` and SQLite's lock a few microseconds later. Then we create an empty `-wal`, which SQLite
-//! treats like a missing one.
+//! `readonly_shm` keeps a read-only connection from creating `-shm`. One race remains: a writer may close the database
+//! just after the reader has found `-wal`, and before SQLite takes its lock. The reader then creates an empty `-wal`,
+//! which SQLite treats like a missing one.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -54,8 +54,8 @@ type Tables = (bool, bool, &'static str);
 
 struct State {
     watch: Watch,
-    /// The cached tables of a file, with its schema cookie (SQLite's schema version). Querying the tables takes a lock,
-    /// so the reader repeats the query only if the cookie has changed.
+    /// Caches which tables a file has, with the file's schema cookie (SQLite's schema version). The reader queries the
+    /// tables again only if the cookie has changed.
     tables: Option<(FileId, [u8; 4], Tables)>,
     kept: Vec<(FileId, Connection)>,
 }

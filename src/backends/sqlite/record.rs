@@ -116,8 +116,8 @@ pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
     Ok(found)
 }
 
-/// Changes the number of lanes from `old` to that of the claim. Starts every new lane at the frontier of the old lanes,
-/// and fences all old writers.
+/// Changes the number of lanes from `old` to the number that `claim` asks for. Starts every new lane at the frontier of
+/// the old lanes, and fences all old writers.
 fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
     const ATTEMPT: &str = "change the number of lanes";
     let stream = claim.stream.as_str();
@@ -141,8 +141,8 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
 }
 
 /// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`.
-/// `highest_sent`: the highest commit number that the writer has received. Returns `Landed` if the commit was already
-/// applied, so that nothing is left to do.
+/// `highest_sent`: the highest commit number that the engine has sent to the writer. Returns `Landed` if the commit was
+/// already applied, so that nothing is left to do.
 pub fn raise_number(
     connection: &Connection,
     stream: &StreamId,

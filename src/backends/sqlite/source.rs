@@ -36,7 +36,7 @@ pub(super) struct SourceState {
     pub(super) generation: u64,
     /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
     pub(super) lost: bool,
-    /// The tail's position, and when the tail last saw the log end there. `None` while no tail is open.
+    /// The tail's position, and when it was last seen to be the end of the log. `None` while no tail is open.
     pub(super) cursor: Option<(LogPosition, Option<Instant>)>,
     /// The cached head. It is valid until the file's signature changes.
     head: Option<(Signature, Checkpoint)>,
@@ -74,8 +74,8 @@ impl Shared {
         }
     }
 
-    /// With `events_off`: hands the tail the row digests from the table scan with the number `pass`. Fails if this
-    /// process does not have them.
+    /// With `events_off`: takes the row digests of scan number `pass` out of the shared state, for a new tail. Fails if
+    /// this process does not have them.
     fn digests(&self, pass: u64) -> Result<Digests> {
         let mut state = self.lock();
         let digests = state.digests.take().filter(|digests| digests.pass == pass);
@@ -217,7 +217,7 @@ fn pin(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
     Ok([(partition(file, state.generation), Position::at(cursor.text()))].into_iter().collect())
 }
 
-/// Returns the generation and the position at which a tail resumes: those of the newest generation in `from`.
+/// Returns where a tail resumes: the newest generation in the checkpoint `from`, and its position.
 fn resume(from: &Checkpoint, file: FileId, shared: &Shared) -> Result<(u64, LogPosition)> {
     let newest = from
         .iter()

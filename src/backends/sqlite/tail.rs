@@ -17,7 +17,7 @@ use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
 
-/// Delivers the changes of a SQLite backend, which a thread of its own reads.
+/// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
 pub struct SqliteTail {
     pool: Pool,
     empty: Sender<Batch>,

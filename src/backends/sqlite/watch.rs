@@ -48,15 +48,15 @@ impl std::fmt::Display for FileId {
 
 const TICK: Duration = Duration::from_millis(30);
 
-/// The parts of a database that a commit changes. Two equal signatures mean that nothing was committed in between, if
-/// the first one [is settled](Signature::is_settled).
+/// The parts of a database file that a commit changes. If a signature [is settled](Signature::is_settled) and a later
+/// signature equals it, nothing was committed in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signature {
     pub file: FileId,
     header: [u8; 100],
     index: Option<(u64, [u8; 96])>,
     /// Size and modification time of a file in WAL mode that has no wal-index. If a process opens the file, commits and
-    /// closes it, the header may stay the same. Then only these two show the commit.
+    /// closes it, the header may stay the same. Then only the size and the time reveal the commit.
     size_and_mtime: Option<(u64, SystemTime)>,
 }
 

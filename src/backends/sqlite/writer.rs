@@ -2,16 +2,16 @@
 //! this, because calls to SQLite block.
 //!
 //! A commit is one transaction. It raises the lane's commit number, then writes the data, then the positions. It writes
-//! nothing if it was already applied, and fails if another process owns the lane. Changes that are staged earlier open
-//! the transaction of their commit. A failed commit is rolled back as a whole. Until the engine sends it again, later
-//! commits fail with a transient error, because each needs its predecessor.
+//! nothing if it was already applied, and fails if another process owns the lane. Staging changes opens the transaction
+//! early, and their commit ends it. A failed commit is rolled back as a whole. Until the engine retries that commit,
+//! all later commits fail with a transient error.
 //!
-//! Each change also gets a row in `events`, as with Teleport, because another driftless may follow the copy, or
+//! Like Teleport, the writer also adds a row to `events` for each change: another driftless may follow the copy, or
 //! Teleport may start on it. Commits remove events that are older than ten minutes, in small steps. The newest event
 //! stays, so that ids never start again.
 //!
-//! The price is that the first copy writes each value twice. With rows of 0.5 KiB it takes 1.4 times as long, and the
-//! file becomes twice as large. SQLite reuses that space once the events are removed. If nothing follows the copy,
+//! So the first copy writes each value twice. With rows of 0.5 KiB, the copy takes 1.4 times as long, and the file
+//! becomes twice as large. SQLite reuses that space once the events are removed. If no process reads the copy's events,
 //! `events_off: true` on the destination saves the time and the space.
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use crate::commands::init::uri::encode;
 use crate::error::{Error, Result};
 use crate::yaml::tree::Value;
 
-/// The values in `aws:` for auto scaling, each with its key in `storage:`.
+/// The settings for auto scaling, as pairs: the chart's key in `aws:`, and Teleport's key in `storage:`.
 const AUTO_SCALING: [(&str, &str); 6] = [
     ("readMinCapacity", "read_min_capacity"),
     ("readMaxCapacity", "read_max_capacity"),

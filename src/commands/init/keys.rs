@@ -1,6 +1,6 @@
 //! A map of YAML keys that can be merged and changed.
 //!
-//! Unlike `yaml::Section`, it ignores unknown keys and leaves `${…}` as it is, because it reads Teleport's files.
+//! This map is for Teleport's files. So unlike `yaml::Section`, it ignores unknown keys and does not expand `${…}`.
 
 use crate::error::{Error, Result};
 use crate::yaml::tree::{Node, Value};

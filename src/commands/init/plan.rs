@@ -37,7 +37,7 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Whether the source is a DynamoDB table whose stream Teleport does not turn on.
+    /// Whether the source is a DynamoDB table of audit events. Teleport does not turn on DynamoDB Streams for it.
     pub(super) fn needs_stream(&self) -> bool {
         self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
     }
@@ -178,7 +178,7 @@ fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     store.map_err(|error| error.during(format!("read `{}`", part.option())))
 }
 
-/// Gives a destination the source's settings for new tables and for retention, unless its URI sets them.
+/// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.
 fn inherit(dst: Store, src: &Store) -> Store {
     let (Store::DynamoDb(src) | Store::Postgres(src)) = src else { return dst };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
@@ -189,7 +189,8 @@ fn inherit(dst: Store, src: &Store) -> Store {
     }
 }
 
-/// Gives each audit store without a destination one from `free`. Prefers a destination of the same type.
+/// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
+/// `sources`. Prefers a destination of the same type as the source.
 fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
     let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Postgres(_));
     for may_convert in [false, true] {

@@ -53,7 +53,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// A store. The keys of a database are those of Teleport's `storage:`.
+/// A store. A database is described by the same YAML keys as in Teleport's `storage:`.
 #[derive(Clone)]
 pub(super) enum Store {
     DynamoDb(Keys),

@@ -1,4 +1,4 @@
-//! A queue of the recordings that audit events have announced and that still have to be copied.
+//! A queue of the session recordings that still have to be copied. An audit event *announces* each new recording.
 //!
 //! The queue is only in memory. After a restart, or if it overflows, a full listing finds the missed recordings.
 
@@ -16,7 +16,7 @@ use crate::objects::layout::is_session;
 
 /// The pauses before a session is checked again. Teleport writes thumbnails and summaries after the announcement.
 const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];
-/// LIMIT: entries in the queue, 3 MB in all. Repeated checks of a session may fill only half of the queue.
+/// LIMIT: entries in the queue, 3 MB in all. Once the queue is half full, copied sessions are not checked again.
 const CAPACITY: usize = 20_000;
 
 /// A scheduled check that copies the missing objects of one session.

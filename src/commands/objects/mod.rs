@@ -1,6 +1,6 @@
 //! What the commands do with a pipeline that copies objects.
 //!
-//! `run.rs` keeps the copy up to date. Its `schedule.rs` decides when to list, and `announcements.rs` holds the
+//! `run.rs` keeps the copy up to date. `schedule.rs` decides when to list the objects. `announcements.rs` queues the
 //! recordings that audit events have announced. `check.rs` has `check`, and `once.rs` has the other one-off commands.
 
 pub mod announcements;
@@ -41,7 +41,7 @@ pub struct ObjectRoute {
     copier: Arc<Copier>,
     /// Both sides, if they hold audit log files.
     logs: Option<tokio::sync::Mutex<Logs>>,
-    /// Called with the session id whenever a copied log file announces a recording.
+    /// Called with the session id whenever an event in a copied audit log file announces a new recording.
     pub announce: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
@@ -87,8 +87,8 @@ impl ObjectRoute {
         self.local.sides() == self.sides_text()
     }
 
-    /// Checks that the source exists, and creates the destination. Forgets local state that belongs to other sides.
-    /// The caller must own the pipeline.
+    /// Checks that the source exists, and creates the destination. Discards local state that was saved for another
+    /// source or destination. The caller must own the pipeline.
     async fn connect(&self) -> Result<()> {
         check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
@@ -140,7 +140,7 @@ impl ObjectRoute {
         Ok(pairs(*layout, source.list("", ""), copies))
     }
 
-    /// Returns warnings about the objects that a pass left out or found rewritten.
+    /// Returns warnings about objects that were left out of the copy, or that were rewritten at the source.
     fn warnings(&self, tally: &Tally) -> Vec<String> {
         let rewritten = match self.logs {
             Some(_) => "log files have diverged from their copies, so each is now copied to a file ending in `.fork-N`",

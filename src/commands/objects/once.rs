@@ -23,7 +23,7 @@ use crate::telemetry::waits::waiting;
 const LOG_LAG: Duration = Duration::from_secs(5);
 /// LIMIT: how long the source or a running process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long `promote` copies objects. No auth server needs them to start.
+/// LIMIT: how long `promote` copies objects. It is short, because auth servers can start without the objects.
 const LAST_PASS: Duration = Duration::from_secs(10);
 
 /// Copies all missing objects. The caller must own the pipeline.
@@ -144,7 +144,7 @@ async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Resu
     Ok(())
 }
 
-/// Returns what the running process reports, or else what the last process of this machine has saved.
+/// Returns the status that the running process reports. If no process runs, derives the status from the local state.
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.

@@ -122,8 +122,8 @@ async fn follow(
     }
 }
 
-/// Waits until both sides answer. If a side refuses access, retries only if this pipeline has connected to the same
-/// sides before.
+/// Waits until both sides answer. If a side refuses access, fails at once, unless this pipeline has connected to the
+/// same source and destination before.
 async fn connect(route: &ObjectRoute) -> Result<()> {
     let mut failures = 0;
     loop {
@@ -162,7 +162,8 @@ impl Follower<'_> {
         self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().state == State::Standby)
     }
 
-    /// Returns the state of the announcements; `None` while none arrive.
+    /// Returns the progress in copying announced recordings. Returns `None` unless an audit pipeline announces
+    /// recordings and is following its source.
     fn announced(&self) -> Option<Announced> {
         let announcer = self.announcer.as_ref()?;
         // Read the status first: an event is announced before it counts as copied.
@@ -244,7 +245,7 @@ impl Follower<'_> {
         self.show_problem(difference(tally));
     }
 
-    /// Shows a problem that the operator must solve in the status. Logs the problem if it is new.
+    /// Updates the status with a problem that the operator must solve. Logs the problem if it is new.
     fn show_problem(&self, problem: Option<String>) {
         let before = self.route.status.update(|status| std::mem::replace(&mut status.problem, problem.clone()));
         if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {

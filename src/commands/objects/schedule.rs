@@ -60,7 +60,7 @@ impl Schedule {
         Self { layout, full_every, max_age, listed: None, complete: None }
     }
 
-    /// Returns whether no announcement was missed since the last full listing began.
+    /// Returns whether the pipeline has received every announcement since the last full listing began.
     pub(super) fn is_covered(&self, announced: Option<Announced>) -> bool {
         announced.is_some_and(|announced| self.listed.is_some_and(|(_, losses)| losses == Some(announced.losses)))
     }

@@ -1,4 +1,5 @@
-//! Refuses destinations that `replay` and `restore` must not write to. Marks a replica that they overwrite anyway.
+//! Refuses destinations that `replay` and `restore` must not write to. If the user forces them to write to a pipeline's
+//! copy, marks that copy as overwritten.
 
 use std::sync::Arc;
 
@@ -35,11 +36,11 @@ impl PastRun<'_> {
         Ok(Some(Arc::new(guard)))
     }
 
-    /// Fails if the destination has the identity of the database from which the journal was captured. `--force` skips
-    /// this check, because a server that was restored from the source's files has the same identity.
+    /// Fails if the destination is the journal's own source database, judged by its identity. A server that was
+    /// restored from the source's files has the same identity, so `--force` skips this check.
     ///
     /// # Errors
-    /// Config, if it is that database.
+    /// Config, if the destination has the source's identity.
     async fn refuse_source(&self, route: &Route, covers: &Coverage) -> Result<()> {
         let Some(place) = route.sink.identity().await? else { return Ok(()) };
         let is_there = |partition: &PartitionId| {
@@ -54,7 +55,7 @@ impl PastRun<'_> {
         ))
     }
 
-    /// Fails if the destination is the copy of the configured pipeline, or holds another cluster. `--force` allows it.
+    /// Fails if the destination is the configured pipeline's copy, or holds another cluster. `--force` skips the check.
     ///
     /// # Errors
     /// Config, in both cases.
@@ -86,8 +87,8 @@ impl PastRun<'_> {
         ))
     }
 
-    /// Fails if the destination holds items that the current filters leave out. Call it before a run starts over with
-    /// other filters, because that run would not remove them.
+    /// Fails if the destination holds items that the current filters leave out. Call it before an unfinished run starts
+    /// over with changed filters: the new run would not remove the items that the old run wrote.
     ///
     /// # Errors
     /// Config, if there are such items.

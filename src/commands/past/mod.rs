@@ -1,9 +1,9 @@
-//! The common part of `replay` and `restore`: a pipeline that writes a range of the journal to the destination, and
-//! then removes its own record there.
+//! The common part of `replay` and `restore`: a temporary pipeline that writes a range of the journal to the
+//! destination. At the end, the pipeline removes its record from the destination.
 //!
-//! This pipeline is a stream of its own, beside the configured one. The destination stores which range the stream
-//! covers, together with its claim. So an interrupted run continues to the same end, and a different request is not
-//! mixed with it. The configured source is never contacted.
+//! This pipeline has its own stream name, separate from the configured pipeline. Its claim stores the range in the
+//! destination. So an interrupted run resumes with the same range, and a different request is refused meanwhile. The
+//! configured source is never contacted.
 
 mod guard;
 mod wrappers;
@@ -225,9 +225,9 @@ impl<'c> PastRun<'c> {
         extent.join("\n")
     }
 
-    /// Opens a route from the journal to the destination. `past` has the changes, and `store` has the snapshot's items,
-    /// if any. Puts `covers` and the filter into the route's scope. The destination stores the scope, so an interrupted
-    /// run can continue.
+    /// Opens a route from the journal to the destination. `past` provides the changes, and `store` provides the items
+    /// of the snapshot, if any. The route's scope includes the range `covers` and the filter. The destination stores
+    /// that scope, so that an interrupted run can resume.
     ///
     /// # Errors
     /// Config, if the destination cannot be opened.
@@ -250,8 +250,8 @@ impl<'c> PastRun<'c> {
         Ok(route)
     }
 
-    /// Runs the pipeline until the destination has everything, and then removes the stream's record there. Returns
-    /// false if told to stop before.
+    /// Runs the pipeline until the destination has the whole range, and then removes the stream's record from the
+    /// destination. Returns false if told to stop before the end.
     ///
     /// # Errors
     /// The error that ended the pipeline.

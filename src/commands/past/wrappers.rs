@@ -1,5 +1,5 @@
-//! Wrappers around source, destination and store for `replay` and `restore`, whose source is a past state from a
-//! journal.
+//! Wrappers that adapt a source, a destination and a store to `replay` and `restore`. These commands read a past state
+//! from a journal.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::{Fut, Source, Tail};
 use crate::store::{Range, Stamp, Store};
 
-/// Wraps a source so that a gap ends the pipeline. A replay or restore has no current rows for a resync.
+/// Wraps a source so that a gap ends the pipeline. A resync would need the source's current rows, which a replay or
+/// restore does not have.
 pub(super) struct NoResync(pub(super) Arc<dyn Source>);
 
 impl Source for NoResync {

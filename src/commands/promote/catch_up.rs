@@ -23,8 +23,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long a running process may take to finish its writes, and how long a copy may make no progress while its
 /// source answers.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// LIMIT: how long to wait for more changes from the journal before giving up. The copy may never reach the journal's
-/// last position: a journal that ends before the copy's last resync has no new changes for it.
+/// LIMIT: how long to wait for more changes from the journal. The copy may never reach the journal's last position: if
+/// the copy was resynced after the journal's end, the journal has nothing new to send.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll a status or a lock.
 const POLL: Duration = Duration::from_millis(50);
@@ -56,8 +56,8 @@ pub async fn stop_others(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Makes this process the owner of a pipeline. Stops the process that runs it. If a supervisor starts that process
-/// again, stops it again.
+/// Makes this process the owner of a pipeline. If another process runs the pipeline, stops that process, and stops it
+/// again if a service manager restarts it.
 ///
 /// # Errors
 /// Transient, if the process does not end.
@@ -81,8 +81,8 @@ pub async fn own(local: &Local) -> Result<Ownership> {
 
 /// What a copy must have before it may be promoted.
 enum Goal {
-    /// All changes up to the source's head. Wait until the source's count of head reports has reached this number:
-    /// earlier reports may be stale.
+    /// All changes up to the source's head. The source must first have reported its head this many times, because the
+    /// first report may be stale.
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),

@@ -1,7 +1,7 @@
 //! Reads and writes the promotion mark, which says that a store is the live one; see [`Promotion`].
 //!
 //! A later promotion may make the other side the live store. driftless then replaces the old promotion mark with an
-//! *end mark*, which says that this store is a copy again. So a process can learn that without asking the other side.
+//! *end mark*, which says that this store is a copy again. So each store shows by itself whether it is live.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
     Ok((!is_other).then_some(mark))
 }
 
-/// Marks the destination as the live store. `receipt` is JSON. If the source `answers`, first replaces the source's
-/// mark by an end mark, and returns a warning if that fails.
+/// Marks the destination as the live store. `receipt` is JSON. `answers` says whether the source is reachable. If so,
+/// and the source is marked as live, first writes an end mark there. Returns a warning if that write fails.
 ///
 /// # Errors
 /// When the destination does not answer, or when another process left a mark at the same moment.
@@ -54,11 +54,13 @@ pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bo
     Ok(warning)
 }
 
-/// Records that a promoted destination is a copy again, by replacing its promotion mark with an end mark. Call this
-/// before the first write. It replaces the mark in two cases:
+/// Writes an end mark to the destination, which says that the destination is a copy and not the live store. Call it
+/// before the pipeline's first write. It writes the end mark in two cases:
 ///
-/// - The source was promoted later than the destination.
-/// - The user lets driftless write over a live cluster, and the destination will accept the stream.
+/// - The source is marked as live, and the destination has an older mark or none.
+/// - The destination is marked as live, but the user lets driftless write over a live cluster. The stream must also
+/// have
+///   a record there, or use `force` or `snapshot: diff`.
 ///
 /// # Errors
 /// When the destination does not answer.

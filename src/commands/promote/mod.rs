@@ -100,8 +100,8 @@ pub struct Receipt {
     pub warnings: Vec<String>,
     /// Duration in seconds, without the time that the operator took to answer.
     pub seconds: f64,
-    /// All pipelines that were promoted together. Set only in the promotion mark, because all pipelines into one
-    /// PostgreSQL database share one mark.
+    /// The names of all pipelines that were promoted together. Set only in the receipt that the promotion mark stores.
+    /// All pipelines into one PostgreSQL database share one mark, so the mark must say which of them were promoted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub with: Vec<String>,
 }
@@ -173,8 +173,8 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     Ok(receipt)
 }
 
-/// Returns a summary of the cluster in the destination. For `layout: raw`, returns an empty summary: such a destination
-/// holds no cluster and may be large. Also, only the source knows which of its tables or keys were copied.
+/// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:
+/// such a destination holds no cluster, and may be large.
 async fn contents(route: &Route) -> Result<Contents> {
     match &route.whole_sink {
         Some(store) if route.sink.layout == Layout::Teleport => {

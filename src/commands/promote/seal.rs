@@ -19,10 +19,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const LOST_SOURCE_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
-/// LIMIT: how many times to try to claim the lanes while other processes claim them first.
+/// LIMIT: attempts to claim the lanes. An attempt fails if another process claims them at the same time.
 const TRIES: u32 = 20;
 
-/// A copy with its owner's lock. While this value lives, no other process of this machine can write to the copy.
+/// A copy whose pipeline this process owns. While this value lives, no other process of this machine can write to it.
 struct LockedCopy<'c> {
     pipeline: &'c Pipeline,
     route: Route,
@@ -91,8 +91,8 @@ impl LockedCopy<'_> {
     }
 }
 
-/// Removes the pipeline's records from the destination. Tries again if another process claims the pipeline at the same
-/// time. After a promotion, that process finds the mark and writes nothing.
+/// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same
+/// time. If the destination was promoted, the other process finds the promotion mark and writes no data.
 pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
     while let Some(record) = fence(route, owner).await? {
         match sink_of(&route.sink)?.forget(&route.stream, &record).await {

@@ -19,8 +19,9 @@ pub enum Difference {
     Extra,
 }
 
-/// Compares rows of a page of the source with the sink's rows of the same keys. `asked` has the indices of the rows to
-/// compare. Returns the differences by index into the page. A row that has expired at `now` counts as absent.
+/// Compares the source's rows in `page` with the sink's rows in `sink`, by key. Compares only the rows at the indices
+/// in `asked`. Returns each difference with its row's index in `page`. A row that has expired at `now` counts as
+/// absent.
 pub fn against_sink(
     page: &Batch,
     asked: &[usize],

@@ -28,7 +28,7 @@ impl KeyDigest {
         Ok(())
     }
 
-    /// Removes the key of a row that was added.
+    /// Removes a row's key from the digest. The key must have been added before.
     pub(crate) fn remove(&mut self, row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<()> {
         if let Some(hash) = hash(row, converter, from_sink)? {
             (self.count, self.sum) = (self.count.wrapping_sub(1), self.sum.wrapping_sub(hash));

@@ -1,8 +1,8 @@
 //! Looks up many keys in a store, in chunks whose rows fit into memory.
 //!
-//! The keys come from a page of another store. In this store, the rows of these keys may be a thousand times larger,
-//! for example if an operator has emptied a large column in the other store. So the first request asks for a few keys
-//! from all over the page. The highest average row size of any answer so far decides how many keys come next.
+//! The keys come from a page of the other side's store. The size of that page says little: the rows here may be a
+//! thousand times larger, for example if an operator has emptied a large column on the other side. So the first request
+//! asks only for a sample of the keys. Later requests are sized by the highest average row size of any answer so far.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.
 struct Chunks {
-    /// Indices of the keys still to request, taken from the end.
+    /// Indices of the keys still to request. Each request takes its indices from the end of this list.
     left: Vec<usize>,
     /// How many indices of `left` to request next.
     fit: usize,

@@ -34,14 +34,14 @@ use crate::telemetry::waits::Waiting;
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
 
-/// LIMIT: pause before a check of sequence values, which reach the copy late: the source's stream reads them only every
-/// two seconds. Only the first four checks pause.
+/// LIMIT: pause before the values of sequences are checked. These values reach the copy late, because the tail reads
+/// them only every two seconds. Only the first four checks pause.
 const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// LIMIT: parts of a cluster's key range to compare in parallel. This shortens the comparison during a failover.
+/// LIMIT: a cluster's keys are split into this many parts, which are compared in parallel. That shortens a failover.
 const PARTS: usize = 4;
 
 /// LIMIT: bytes of a key that separates two parts. Every store accepts a printable key of this length as a bound.
@@ -100,7 +100,7 @@ impl Verdict {
         self.missing + self.extra + self.different
     }
 
-    /// Adds the verdict on a part of the rows. `show` is the number of differing keys to name.
+    /// Merges `part`, the verdict on some of the rows, into this verdict. Keeps at most `show` differing keys.
     fn add(&mut self, part: Self, show: usize) {
         self.live &= part.live;
         self.compared += part.compared;
@@ -235,7 +235,7 @@ fn scan<'a>(store: &'a dyn Store, range: Option<&'a Range>) -> (Fut<'a, ()>, mps
     (Box::pin(scanned), receiver)
 }
 
-/// Returns the keys in a page of the source that may differ. Looks up in the sink the rows that the merge did not pair.
+/// Returns the keys in a source page whose rows may differ. If the merge has not paired a row, looks it up in the sink.
 async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), page.differing.clone());
     let mut others = Lookup::new(sides.sink_store.as_ref(), table, keys);
@@ -248,8 +248,8 @@ async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Re
     Ok(suspects.into_iter().map(|index| Suspect::new(page.rows.key(index))).collect())
 }
 
-/// Returns the keys in a page of the sink that may be extra. Looks up in the source the rows that the merge did not
-/// pair.
+/// Returns the keys in a sink page that the source may lack. If the merge has not paired a row, looks it up in the
+/// source.
 async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), Vec::new());
     let mut others = Lookup::new(sides.source_store.as_ref(), table, keys);
@@ -320,7 +320,7 @@ async fn recheck(
     Ok(())
 }
 
-/// Stores the hash of each key's source body in `before`.
+/// Reads each suspect's row from the source, and stores the hash of the row's body in [`Suspect::before`].
 async fn hash_source_rows(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -> Result<()> {
     let mut found = vec![None; suspects.len()];
     let mut source = Lookup::new(sides.source_store.as_ref(), table, keys(suspects));
@@ -334,8 +334,9 @@ async fn hash_source_rows(sides: &Sides, table: &Arc<Table>, suspects: &mut [Sus
     Ok(())
 }
 
-/// Compares the keys in `suspects` once, and returns those that need another check. With `show`, confirmed differences
-/// go into `verdict`, which names at most `show` keys. Without it, they are checked again, too.
+/// Compares the keys in `suspects` once, and returns the keys that need another check. If `show` is `Some(n)`, counts
+/// confirmed differences in `verdict`, which names at most n keys. If `show` is `None`, even a key with a confirmed
+/// difference is returned for another check.
 async fn check_once(
     sides: &Sides,
     table: &Arc<Table>,

@@ -1,5 +1,5 @@
-//! Passes changes to the lanes. Numbers each dispatch, records the position that each partition has reached, and lets
-//! the open window of a resync record the changed keys.
+//! Passes changes to the lanes. Gives each batch a sequence number, and records the position that each partition has
+//! reached. During a resync, also tells the open window which keys have changed.
 
 use std::sync::Arc;
 
@@ -97,8 +97,8 @@ impl Dispatcher {
         self.open.is_some()
     }
 
-    /// Makes each lane save the batch's heartbeats in its checkpoint before it writes them to the destination.
-    /// Otherwise the next process could mistake a copied heartbeat for a server that runs on the destination.
+    /// Makes each lane save the auth servers' heartbeats from `batch` in its checkpoint, before the lane writes the
+    /// batch. Otherwise the next process could mistake a copied heartbeat for a server that runs on the destination.
     fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
         let Some(guard) = &self.guard else { return Ok(()) };
         guard.note(batch);

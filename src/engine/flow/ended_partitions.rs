@@ -1,16 +1,16 @@
 //! Forgets closed partitions that the source no longer lists. A closed partition never gets another change. Pure.
 //!
-//! If a partition is missing in a lane's checkpoint, the lane may have finished it or never begun it. So lanes forget a
-//! closed partition in two steps. First, every lane replaces the partition's `End` position by the mark
-//! `!over/<partition>`, in one commit. Once that is durable in all lanes, they drop the mark.
+//! If a lane's checkpoint lacks a partition, the lane may have finished the partition or never begun it. So lanes
+//! forget a closed partition in two steps. First, every lane replaces the partition's `End` position by the mark
+//! `!over/<partition>`, in one commit. Once that commit is durable in all lanes, the lanes drop the mark.
 //!
 //! Invariant: no lane drops the mark while another lane still has the `End` position. After a crash, a mark in any lane
 //! proves that every lane has committed the whole partition. Each lane then has the mark, still has the `End` position,
 //! or has dropped both. So the next owner repeats the first step.
 //!
-//! The engine forgets a partition that is missing in the source's head (decision 0020), on two conditions. All lanes
-//! had committed the partition's end before the head was requested. And the lanes know every partition in that head,
-//! because the closed partition's children are among them.
+//! The engine forgets a partition that is missing in the source's head (decision 0020), on two conditions:
+//! - All lanes had committed the partition's end before the head was requested.
+//! - All lanes know every partition in that head, and so they know the closed partition's children.
 
 use std::collections::BTreeSet;
 
@@ -65,8 +65,8 @@ impl EndedPartitions {
         Self { begun: begun.into_iter().collect(), ..Self::default() }
     }
 
-    /// If a crash has left some lanes with a closed partition that others were removing, returns the step that makes
-    /// all lanes remove it. Later calls return `None`. Commit this step in all lanes before any other work.
+    /// A crash may have interrupted the removal of closed partitions. If so, returns the step that restarts the removal
+    /// in all lanes. Later calls return `None`. Commit this step in all lanes before any other work.
     pub fn recovery_step(&mut self) -> Option<Step> {
         Step::first(std::mem::take(&mut self.begun))
     }

@@ -1,13 +1,13 @@
 //! Keeps a pipeline from writing over a running cluster.
 //!
-//! An auth server that runs on the destination writes its heartbeat there. The stream also copies the heartbeats of the
-//! source's servers. So a heartbeat proves a running cluster only if it is newer than every heartbeat of the same
-//! server at the source.
+//! An auth server that runs on the destination writes its heartbeat there. But the stream also copies heartbeats from
+//! the source to the destination. So a heartbeat in the destination proves a running cluster only if it cannot be a
+//! copy: it must be newer than every heartbeat that the same server wrote at the source.
 //!
-//! A second sign is the mark that `promote` leaves at a destination. It counts even while no server runs there.
+//! The guard also refuses a destination that has the mark of `promote`, even while no server runs there.
 //!
-//! The guard remembers the source's heartbeats in memory, and as marks in the lanes' checkpoints, because the source
-//! may be gone when the next process starts.
+//! The guard keeps the source's heartbeats in memory. It also saves them as marks in the lanes' checkpoints, because
+//! the source may be gone when the next process starts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -39,11 +39,11 @@ const VALID: Micros = 10 * 60 * 1_000_000;
 /// When the newest heartbeat of each server expires.
 type Heartbeats = BTreeMap<String, Micros>;
 
-/// Returns the newest heartbeat that proves that a cluster runs on the destination. `there` has the heartbeats of the
-/// destination, and `source` those of the source.
+/// Returns the newest heartbeat of a server that is alive on the destination. `there` has the destination's heartbeats.
+/// `source` has the source's heartbeats, so that copied heartbeats can be ignored.
 ///
-/// A server is alive if its heartbeat has not expired at `now`. The server's clock may be slow. So a server is also
-/// alive if its heartbeat is newer than in `before`, the heartbeats that the last check found.
+/// A server is alive if its heartbeat has not expired at `now`. A server with a slow clock may write heartbeats that
+/// look expired. So a server is also alive if it has written a heartbeat since the last check, which found `before`.
 pub fn live<'h>(
     there: &'h [Heartbeat],
     before: Option<&Heartbeats>,
@@ -132,8 +132,8 @@ impl Guard {
     /// Checks the destination before anything is written. `record` is the destination's record of the stream.
     ///
     /// # Errors
-    /// Live, if a cluster runs there. Transient, if only the source knows whether a cluster runs there, and the source
-    /// does not answer.
+    /// Live, if a cluster runs on the destination. Transient, if the guard needs the source's heartbeats to decide, and
+    /// the source does not answer.
     pub async fn admit(&self, record: Option<&StreamRecord>) -> Result<()> {
         self.recall(record);
         self.check(&OnceLock::new()).await
@@ -271,7 +271,7 @@ impl Guard {
     }
 
     /// Returns whether this stream has checked the destination for a running cluster before. If so, the guard knows
-    /// which of Teleport's heartbeats there are the stream's own copies.
+    /// which heartbeats in the destination were copied by this stream.
     fn has_checked(&self) -> bool {
         let seen = self.seen();
         seen.before.is_some() || !seen.source.is_empty()
@@ -299,7 +299,7 @@ impl Guard {
         Ok(())
     }
 
-    /// Reads the heartbeats in a store. `range` keeps the store's range for the next call.
+    /// Reads the heartbeats in a store. `range` caches the store's key range between calls.
     async fn read(&self, store: &dyn Store, range: &OnceLock<Range>, from_sink: bool) -> Result<Vec<Heartbeat>> {
         let Some(prefix) = self.prefix else { return Ok(Vec::new()) };
         let range = match range.get() {

@@ -1,8 +1,9 @@
-//! Passes rows from the comparer, which reads both stores during a resync or repair, to the loop that feeds the lanes.
+//! Passes rows from the comparer to the loop that feeds the lanes. The *comparer* reads both stores during a resync or
+//! repair.
 //!
-//! The comparer opens a window. Later it hands over the rows that it has read, and the source's head. The loop passes
-//! the tail to the lanes up to that head. Then it closes the window, writes the rows that the tail did not touch, and
-//! tells the comparer which rows to read again.
+//! The comparer opens a window, which records the keys that the tail changes. Then the comparer reads rows, and hands
+//! them over with the source's head. The loop passes the tail's changes to the lanes up to that head, and closes the
+//! window. It writes the rows whose keys did not change, and tells the comparer which rows to read again.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard};
@@ -93,8 +94,8 @@ impl Handoff {
         Ok(())
     }
 
-    /// Hands the request to the loop that feeds the lanes, even before the future is polled. The future gives the
-    /// answer.
+    /// Hands the request to the loop that feeds the lanes, and returns a future of the answer. The request is handed
+    /// over at once, even if the future is never polled.
     fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> impl Future<Output = Result<T>> {
         let (sender, answer) = oneshot::channel();
         let before = self.lock().replace(request(sender));

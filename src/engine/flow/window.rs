@@ -2,11 +2,11 @@
 //!
 //! Once the tail runs, every such row passes through a window:
 //!
-//! 1. The window opens. Every change that was passed to the lanes before is visible in the store.
-//! 2. The store is read.
-//! 3. The engine requests the source's head H, and passes the tail to the lanes up to H.
+//! 1. The window opens. The store already shows every change that the lanes have received so far.
+//! 2. The engine reads the row from the store.
+//! 3. The engine requests the source's head H, and passes the tail's changes to the lanes up to H.
 //!
-//! Then the window decides by what the tail did to the row's key since it opened:
+//! The next step depends on what the tail did to the row's key while the window was open:
 //!
 //! - Nothing: the row is the key's value at H. It enters the stream at that point, so it is neither too old nor too new
 //!   there.
@@ -22,8 +22,8 @@ use foldhash::fast::FixedState;
 
 use crate::model::{Batch, Op};
 
-/// LIMIT: changed keys that one window remembers: 8 bytes each, so at most 16 MiB for all sets. If the tail changes
-/// more keys while the window is open, the window overflows, and its rows are read again.
+/// LIMIT: changed keys that one window remembers. Their hashes have 8 bytes each, and take at most 16 MiB in all. If
+/// the tail changes more keys while the window is open, the window overflows, and its rows are read again.
 const TOUCHED_MAX: usize = 1 << 19;
 
 /// LIMIT: bytes of patches that one window keeps. With more, the window overflows. That is rare, because patches omit
@@ -43,14 +43,14 @@ pub enum RowState {
     Again,
 }
 
-/// Records which keys the tail changes while a page is read. Keys are recorded by hash: a collision costs a second
-/// read, never a wrong write.
+/// Records which keys the tail changes while a page is read. Keys are recorded by a 64-bit hash. If two hashes
+/// collide, an unchanged row is read again, or is skipped as [`RowState::Superseded`].
 #[derive(Default)]
 pub struct Window {
     replaced: HashSet<u64, FixedState>,
     patched: HashSet<u64, FixedState>,
-    /// The keys to which a patch has moved a row. These rows are read again: the sink completes such a patch from its
-    /// own row under the old key, and that row may be outdated.
+    /// The new keys of rows whose key a patch has changed. These rows are read again, because the sink completes such a
+    /// patch from its row under the old key, and that row may be outdated.
     moved: HashSet<u64, FixedState>,
     /// Keys whose patches are kept.
     watched: HashSet<u64, FixedState>,

@@ -41,9 +41,9 @@ const POSITION_DELAY: Duration = Duration::from_secs(1);
 /// for ten seconds.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// LIMIT: how long a commit waits for more changes to hot rows. It waits only if the stream lags, and most new changes
-/// overwrite earlier ones. Then each hot row is written at most twice a second. The wait matters little, because the
-/// stream is already a second late.
+/// LIMIT: how long a commit waits for more changes to hot rows, so that each is written at most twice a second. A
+/// commit waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
+/// matters little, because the stream is already a second late.
 const HOT_ROW_DELAY: Duration = Duration::from_millis(500);
 
 /// The stream counts as lagging if the newest collected change is older than this, in microseconds. The age compares
@@ -150,8 +150,8 @@ impl Lane {
         self.queue.push_back(work);
     }
 
-    /// Sets whether the runner may replace patches by whole rows from the source. If so, each patch counts as larger,
-    /// and a commit takes fewer patches.
+    /// Sets whether the runner may replace patches by whole rows from the source. If so, the lane reserves
+    /// `PATCH_BYTES` extra for each patch, so fewer patches fit into a commit.
     pub fn expect_rows(&mut self, whole: bool) {
         self.coalescer.patch_bytes = if whole { PATCH_BYTES } else { 0 };
     }
@@ -245,8 +245,8 @@ impl Lane {
         idle.then_some(self.taken_seq)
     }
 
-    /// Sends the mark at the front of the queue as a commit of its own, once the lane has nothing else collected. If
-    /// they shared a commit, collected positions could add back the partitions that the mark removes (`forget`).
+    /// If the lane has collected nothing and a mark is next in the queue, sends the mark as a commit of its own. In a
+    /// shared commit, the collected positions could add back the partitions that the mark removes (`forget`).
     fn take_mark(&mut self, now: Duration) -> Option<Action> {
         if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Mark { .. })) {
             return None;

@@ -1,22 +1,22 @@
-//! Completes patches from the source while the sink is not consistent yet: during a first copy or a resync. A patch
-//! lacks some parts of a row that did not change. Until the sink is consistent, the row may be missing in the sink, or
-//! be newer than the tail.
+//! Completes patches with rows from the source, during a first copy or a resync. A *patch* is an update that omits some
+//! unchanged parts of its row. Normally the sink's row supplies those parts. But until the sink is consistent, its row
+//! may be missing, or newer than the patch.
 //!
-//! A patch that changed its row's key needs the row under the old key. But under that key the scan may have copied a
-//! newer row, or none. The tail would never correct values that were taken from the wrong row. So the lane reads the
-//! row from the source. If the source has no such row, the lane removes the key. The tail delivers all later changes of
-//! the row.
+//! If a patch changes a row's key, the omitted parts must come from the row under the old key. But the scan may have
+//! copied a newer row under that key, or no row. The tail would never correct values from the wrong row. So the lane
+//! reads the whole row from the source, under the new key. If the source has no such row, the lane deletes the key. The
+//! tail delivers all later changes of the row.
 //!
-//! A patch that keeps its key is filled from the sink's row. That is safe: if the key gets another row, the tail brings
-//! that row whole. If the sink has no row, the patch is completed from the source, too. The sink may lack the row for
-//! three reasons:
+//! If a patch keeps the key, the sink's row supplies the omitted parts. That is safe: if another row takes over the
+//! key, the tail delivers all of that row. If the sink has no row, the lane reads the row from the source. The sink may
+//! lack the row for three reasons:
 //!
 //! - The row was already gone when the scan read its range.
 //! - The scan has yet to read that range.
 //! - An older change of the tail gave the row's unique value to another row, so the sink removed this row.
 //!
-//! Once the sink is consistent, a patch without its row is corruption, and the sink reports it. The sink also reports
-//! an error if a large transaction gives a row's unique value to another row, and patches the first row in a later
+//! Once the sink is consistent, a patch for a missing row means corruption, and the sink reports an error. The sink
+//! also reports an error if a large transaction moves a unique value from row A to row B, and patches A in a later
 //! piece.
 
 use std::collections::HashMap;
@@ -33,8 +33,8 @@ use crate::model::{Changes, Op, Row, Table};
 use crate::source::Source;
 use crate::store::Store;
 
-/// The keys that the staged part of a source transaction has changed. No reader of the sink can see these changes yet.
-/// Keys are remembered by hash. After a collision the sink refuses a patch, but never writes a wrong row.
+/// The keys that the staged changes have touched. *Staged* changes were sent to the sink, but are not committed yet.
+/// Only hashes of the keys are stored. A hash collision can make the sink refuse a patch, but never write a wrong row.
 // LIMIT: nine bytes for each key of one transaction, and only until the sink is consistent.
 #[derive(Debug, Default)]
 pub struct Staged(HashMap<String, Touched>);
@@ -90,9 +90,9 @@ impl Patches {
         changes.iter().any(|row| row.op == Op::Patch)
     }
 
-    /// Replaces some patches by the source's rows: patches that changed a row's key, and patches whose row is neither
-    /// in the sink nor staged. All earlier changes must be committed or staged. If the sink has become consistent by
-    /// now, returns the changes as they are.
+    /// Replaces a patch with the source's row if the patch changes the row's key, or if the row is neither in the sink
+    /// nor staged. The caller must have committed or staged all earlier changes. If the sink has become consistent
+    /// meanwhile, returns the changes unmodified.
     // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
     pub async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
         let mut resolved = changes.clone();

@@ -1,11 +1,11 @@
-//! Tracks rows that lanes read from the source ahead of the tail. The sink is not consistent until the tail has caught
-//! up with them.
+//! Tracks whether lanes have read source rows that may be newer than the tail. The sink is not consistent until the
+//! tail has caught up with those rows.
 //!
-//! Until the sink is consistent, a lane may complete a patch from the source, whose row can be newer than the tail. The
-//! tail has caught up once it has passed a head that was requested after the read.
+//! A lane reads such a row to complete a patch. After the read, `follow` requests the source's head. Once the tail has
+//! passed that head, the tail has caught up with the row.
 //!
-//! Lanes read such rows while `follow` decides about consistency, so both take the same lock. Otherwise `follow` could
-//! declare the sink consistent while such a row is in flight, and the tail would later set the row back.
+//! The lanes and `follow` run at the same time, so they share a lock. Otherwise `follow` could declare the sink
+//! consistent while a lane still reads a row, and the tail would later overwrite that row with older values.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -31,8 +31,8 @@ impl ReadAhead {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Allows a lane to read rows of the source. Returns `None` if the sink is consistent: then a patch without its row
-    /// is corruption.
+    /// Registers that a lane begins to read source rows. Returns `None` if the sink is consistent. The lane must not
+    /// read then, because a patch for a missing row means corruption.
     pub fn read(&self) -> Option<Reading> {
         let mut state = self.state();
         (!state.consistent).then(|| {
@@ -47,8 +47,8 @@ impl ReadAhead {
         self.state().any = false;
     }
 
-    /// Declares the sink consistent, unless a row may still be ahead of the tail. Returns whether it did. Call it when
-    /// the tail has passed the head that was requested after [`Self::clear`].
+    /// Declares the sink consistent and returns true, unless a lane has read source rows since [`Self::clear`] or is
+    /// still reading. First call `clear`, request the source's head, and wait until the tail has passed that head.
     pub fn settle(&self) -> bool {
         let mut state = self.state();
         state.consistent = state.reading == 0 && !state.any;

@@ -23,8 +23,8 @@ pub struct Share {
 pub enum Work {
     /// Changes to commit.
     Share(Share),
-    /// Positions and the engine's marks, without changes. The lane commits them at once. The sink removes the
-    /// partitions in `forget` first.
+    /// An update of the lane's checkpoint, without data: removes the partitions in `forget`, then advances the
+    /// partitions in `upto`. The lane commits the update at once.
     Mark {
         /// Sequence number, as in [`Share::seq`].
         seq: u64,

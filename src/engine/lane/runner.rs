@@ -225,8 +225,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Reports that the lane stops with commits unanswered, and returns `Stopped`. The next process reads their changes
-    /// again.
+    /// Reports that the lane stops although the sink has not confirmed its last commits, and returns `Stopped`. The
+    /// next process reads the changes of those commits again.
     fn give_up(&self) -> Error {
         self.report.gave_up();
         Error::stopped()
@@ -301,8 +301,9 @@ async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut ca
     }
 }
 
-/// Runs `work`, which waits for the sink. `refused` is when the sink first refused a commit. Returns `None` once the
-/// process has to stop and [`retry::STOP_GRACE`] has passed since `refused`.
+/// Awaits `work`, but limits how long a failing sink can delay a stop. `refused` is the time at which the sink first
+/// refused the commit, if it did. Returns `None` if the process must stop and [`retry::STOP_GRACE`] has passed since
+/// then.
 async fn unless_stop_times_out<T>(
     work: impl Future<Output = T>,
     signals: &Signals,

@@ -1,10 +1,10 @@
 //! Takes changes into a lane's next commit, and decides where the commit ends. Pure.
 //!
-//! A lane gets its changes in *shares*, each of them a part of a batch. The *marks* of a batch are the ends of source
-//! transactions. The changes up to a mark form a *group*.
+//! A lane gets its changes in *shares*: a share is the lane's part of a batch. A batch has a *mark* at the end of each
+//! source transaction. The changes between two marks form a *group*.
 //!
-//! A sink that can stage changes gets whole source transactions. A group never spans two commits. A group that is too
-//! large is staged in pieces.
+//! Some sinks can *stage* changes: accept them now, and commit them later. Such a sink commits each group whole. If a
+//! group is too large to send at once, the lane stages it in pieces.
 //!
 //! For any other sink, a group that fits into one commit stays whole, even if it arrives in several batches. A larger
 //! group is committed in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
@@ -85,8 +85,8 @@ impl Lane {
         if self.cursor < share.len() { self.take_open(share) } else { Ok(None) }
     }
 
-    /// Takes the changes of a share up to its index `end`. They all belong to one source transaction, which ended at
-    /// `upto`.
+    /// Takes the changes of `share` before the index `end`. These changes belong to one source transaction, which ends
+    /// at the position `upto`.
     fn take_group(&mut self, share: &Share, end: usize, upto: &Position) -> Result<Option<Cut>> {
         if !self.limits.stage && self.coalescer.len() > 0 {
             let changes = end - self.cursor;
@@ -100,8 +100,8 @@ impl Lane {
         self.take_changes(share, end, Some(upto))
     }
 
-    /// Takes the share's changes that follow the batch's last mark. They belong to a source transaction that is still
-    /// open. That transaction starts a new commit, so that as much of it as possible fits into one.
+    /// Takes the changes of `share` after the batch's last mark. They belong to a source transaction that is still
+    /// open. The lane starts a new commit for that transaction, to leave it as much room as possible.
     fn take_open(&mut self, share: &Share) -> Result<Option<Cut>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
@@ -140,7 +140,7 @@ impl Lane {
         self.open.get(partition).is_some_and(|open| position <= open)
     }
 
-    /// Takes the changes of a share up to its index `end`. `upto` is the end of their source transaction, if known.
+    /// Takes the changes of `share` before the index `end`. `upto` is the end of their source transaction, if known.
     fn take_changes(&mut self, share: &Share, end: usize, upto: Option<&Position>) -> Result<Option<Cut>> {
         let batch = &share.batch;
         let reached = self.reached.get(&batch.partition);
@@ -167,7 +167,8 @@ impl Lane {
         Ok(None)
     }
 
-    /// Ends the commit, or the staged piece, before a change that can be applied only after the earlier changes.
+    /// Ends the commit or the staged piece before the current change. Call it if the sink must apply the collected
+    /// changes before it can apply the current change.
     fn split_before(&mut self, share: &Share) -> Result<Option<Cut>> {
         if self.coalescer.len() == 0 {
             return Err(Error::corrupt(format!(
@@ -238,8 +239,9 @@ impl Lane {
 
 /// Returns whether a lane at position `reached` already has the change at index `at` of `batch`.
 ///
-/// `upto` is the end of the change's transaction. Comparing positions is not enough: an empty batch may have moved
-/// `reached` past the change's position, but not yet to `upto`. Then the lane has no change of this transaction.
+/// `upto` is the end of the change's transaction. A position at or before `reached` does not prove that the lane has
+/// the change. An empty batch may have advanced `reached` to a point between the change and `upto`. In that case the
+/// lane has not received any change of the transaction.
 fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
     let between = || batch.steps == Steps::Ordinal && position.boundary() != reached.boundary();

@@ -35,7 +35,7 @@ pub struct Copied {
     pub items: u64,
     /// Bytes of the keys and bodies of `items`.
     pub bytes: u64,
-    /// Items that were written. The destination already had the others with the same contents.
+    /// Items that were written. Excludes items that the destination already had with the same contents.
     pub written: u64,
     /// Items left out because they had expired.
     pub skipped_expired: u64,
@@ -123,8 +123,9 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
     Ok(())
 }
 
-/// Commits the names of a new copy's ranges in every lane, before the first page is read. If the destination already
-/// holds an older state (`is_seeded`), there are no ranges: the comparison then does all the work.
+/// Begins a new copy: records its ranges in every lane's checkpoint, before the first page is read. If the destination
+/// already holds an older state of the source (`is_seeded`), records no ranges, because a later comparison writes the
+/// differences instead.
 async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
@@ -138,9 +139,9 @@ async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64
     Ok(walk)
 }
 
-/// Compares the sink with the source, and removes the rows that only the sink has, unless `keep_extra` is set. With
-/// `compares_all`, first writes the rows that are missing or different. No tail runs, so these writes cannot overwrite
-/// a newer change. Returns the counts, and the digest of the keys that both sides have.
+/// Makes the sink equal to the source. If `compares_all` is set, first writes the rows that are missing or different.
+/// Then removes the rows that only the sink has, unless `keep_extra` is set. No tail runs, so these writes cannot
+/// overwrite a newer change. Returns the counts, and the digest of the keys that both sides have.
 async fn compare(
     claimed: &mut ClaimedLanes<'_>,
     store: &Arc<dyn Store>,

@@ -1,8 +1,8 @@
-//! Tracks which tables a copy covers, for sources that stream only a list of tables, such as a publication.
+//! Tracks which tables the copy covers. Needed for sources that stream only selected tables, as PostgreSQL does with a
+//! publication.
 //!
-//! An operator may add a table to such a stream, or create a table again under an old name. The stream then delivers
-//! new changes, but never the existing rows. Or a table leaves the stream for a while, and its changes in that time are
-//! lost.
+//! If an operator adds a table to the stream, or drops and recreates a table, the stream delivers the table's new
+//! changes but not its existing rows. If a table leaves the stream for a while, the changes of that period are lost.
 //!
 //! So driftless writes a mark for every covered table into the checkpoint of every lane. It compares the marks with the
 //! source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream will
@@ -79,8 +79,8 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     )))
 }
 
-/// Reads the source's tables after a pause. Never returns if `is_marked` is false, because there are no marks to
-/// compare them with.
+/// Waits for [`INTERVAL`], then reads the source's tables. If the checkpoint has no table marks (`is_marked` is false),
+/// there is nothing to check, and this function never returns.
 pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
     if !is_marked {
         std::future::pending::<()>().await;
@@ -90,8 +90,8 @@ pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Re
 }
 
 /// Checks, while the stream runs, that the copy still covers the source's tables. `failed_before` says whether the last
-/// check failed. Only a second failure in a row is an error. This gives a source that checks its own tables the time to
-/// end the stream first, so that the journal records the gap, too.
+/// check failed. Only the second failure in a row is an error. The delay lets a source that checks its own tables end
+/// the stream first. Then the journal records the gap, too.
 ///
 /// # Errors
 /// PositionLost, if the copy lacks changes that the stream will not deliver.
@@ -122,8 +122,8 @@ fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)
     if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
 }
 
-/// Returns the table marks to write: those that are missing or outdated in any lane. If an earlier release made the
-/// copy, it has no such marks, so all are returned. Fails if the copy lacks changes.
+/// Returns the table marks to write: those that are missing or outdated in any lane. Earlier releases wrote no table
+/// marks, so for their copies this returns the marks of all tables. Fails if the copy lacks changes.
 fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
         return Ok(all_marks(streamed));

@@ -25,7 +25,7 @@ use crate::telemetry::waits::waiting;
 enum Consistency {
     /// The walks of a resync are running.
     Walking { generation: u64 },
-    /// No resync is reading the stores. The loop needs a new head from the source, which the lanes must then reach.
+    /// The scans are finished. Next, the loop must request the source's head, and wait until the lanes reach it.
     NeedsHead,
     /// The sink becomes consistent when the frontier covers this head.
     Until(Checkpoint),
@@ -37,10 +37,10 @@ enum Consistency {
 enum Wakeup {
     Batch(Batch),
     Compared(Result<Tally>),
-    /// The comparer has made a request, or the source has returned its head. The loop finds the request in `handoff`,
-    /// and the head in `answer`.
+    /// The comparer has put a request into `SideTasks::handoff`, or the source's head has arrived in
+    /// `SideTasks::answer`.
     Noted,
-    /// The sink has built the keys and indexes that it had left for later, or has failed to.
+    /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),
     Repair(Option<RepairRequest>),
     /// The source's current tables.
@@ -269,9 +269,9 @@ async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail
     Ok(())
 }
 
-/// Runs a requested repair as a resync, which starts before the lanes get any change. The reason: the stream may begin
-/// with a patch whose row the sink lacks. Lanes complete such a patch from the source only while the sink counts as not
-/// consistent, as it does during a resync.
+/// Turns a requested repair into a resync, before the lanes get any change. A plain repair is not enough, because the
+/// stream may begin with a patch for a row that the sink lacks. During a resync the sink counts as not consistent, and
+/// only then may a lane read the missing row from the source.
 ///
 /// The resync is a new generation without a new pin. So even after a crash, the next session finishes the resync before
 /// it counts the sink as consistent.
@@ -319,8 +319,8 @@ fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
     claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
 }
 
-/// Reports the result of a resync's comparison, also to an operator who has requested a repair. If the comparison has
-/// failed, returns its error, and the next session continues it.
+/// Reports the result of a resync's comparison. If an operator has requested the resync as a repair, also sends the
+/// result to `requester`. If the comparison has failed, returns the error; the next session resumes the comparison.
 fn finish_resync(
     claimed: &ClaimedLanes<'_>,
     generation: u64,

@@ -6,13 +6,13 @@ use crate::engine::report;
 use crate::engine::status::State;
 use crate::model::Checkpoint;
 
-/// A position from which the source refused to continue. This is a gap only if the stream is still at this position
-/// after the next claim. Otherwise another process has continued the stream.
+/// A suspected gap: the source has refused to continue from a position. The next session treats it as a gap only if the
+/// sink's checkpoint is still at that position. If the checkpoint has moved, another process has continued the stream.
 #[derive(Debug)]
 pub(crate) struct Gap {
     /// The position of the stream.
     pub(crate) at: Checkpoint,
-    /// The source's message, or what the sink found.
+    /// The cause of the gap: the source's error message, or a description of the data that the sink has lost.
     pub(crate) why: String,
     /// Whether the gap was already reported.
     pub(crate) reported: bool,

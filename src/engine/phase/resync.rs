@@ -1,7 +1,8 @@
 //! Compares both stores from end to end, and writes the differences into the sink. Used for a resync after a gap, and
 //! for a repair on request.
 //!
-//! While the tail runs, each row goes through a *window*, so that it cannot overwrite a newer change. See
+//! While the tail runs, a row that was read for the comparison may be outdated before it is written. A *window* tracks
+//! the keys that the tail changes meanwhile, so that such a row never overwrites a newer change. See
 //! [`crate::engine::flow::window`].
 //!
 //! A *walk* reads one store from end to end. The checkpoint records the walks of a resync (`!snapshot/<n>` over the
@@ -26,9 +27,9 @@ use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table, W
 use crate::pool::Pool;
 use crate::store::{Range, Store};
 
-/// LIMIT: pages in one window. With more pages, the window stays open longer: the tail changes more of its rows, and a
-/// crash repeats more work. With fewer pages, there are more requests for the source's head, which some sources take
-/// seconds to answer.
+/// LIMIT: pages to read in one window. A larger value keeps the window open longer, so more rows change meanwhile, and
+/// a crash repeats more work. A smaller value needs more requests for the source's head, one for each window. Some
+/// sources take seconds to answer such a request.
 const PAGES: usize = 64;
 
 /// A function that is called for each page of the source.
@@ -138,8 +139,8 @@ impl<'a> Comparer<'a> {
         Ok(())
     }
 
-    /// Walks over a range from the position `after`, one window after the other. For each window it writes the
-    /// differences, then the position.
+    /// Compares `range` from the position `after` to its end, up to [`PAGES`] pages at a time. After each step, writes
+    /// the differences. If `walk` is given, also records the position in the checkpoint.
     async fn walk_range(
         &mut self,
         walk: Option<WalkId>,
@@ -249,8 +250,8 @@ impl<'a> Comparer<'a> {
         Ok(page.upto().clone())
     }
 
-    /// Closes the window and writes `rows`, except those that the tail has set or removed meanwhile. If the tail has
-    /// patched a row, reads that row again, in a window that keeps the patches.
+    /// Closes the window and writes `rows`. Skips each row that the tail has overwritten or deleted since the window
+    /// opened. If the tail has only patched a row, reads the row again in a new window, which records further patches.
     async fn write(&self, mut rows: Batch, table: &Arc<Table>) -> Result<()> {
         while !rows.is_empty() {
             let keys: Vec<Vec<u8>> = rows.rows().map(|row| row.key.to_vec()).collect();

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, PartitionId, Position, StreamRecord};
 use crate::store::{Range, Store};
 
-/// LIMIT: bytes of a page. Rows outside the stream's scope may come first, so several pages may have to be read.
+/// LIMIT: bytes of a page that [`has_rows`] reads. It may have to skip many rows outside the stream's scope.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
@@ -67,8 +67,8 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     }
 }
 
-/// Returns whether the session must call [`refuse_empty_or_other_source`]. That is true for every resync, except for a
-/// first copy that `force` allows over another program's data (`foreign`).
+/// Returns whether the session must call [`refuse_empty_or_other_source`]. Every resync needs the check, with one
+/// exception: generation 1, if `force` lets it overwrite another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
         Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
@@ -77,11 +77,11 @@ pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
 }
 
 /// Fails if the source is empty although the copy is not, or if the source is not the one that was copied. Call it
-/// before you make the copy equal to the source. The copy may be all that is left, so only the operator may allow its
-/// replacement.
+/// before you make the copy equal to the source. The copy may hold the only remaining data, so replacing it needs the
+/// operator's permission.
 ///
-/// A comparison cannot tell a row that the source has removed from one that it never had. So each walk that removes
-/// rows calls this first.
+/// To a comparison, a wrong or empty source looks as if its rows had been deleted. So each walk that removes rows calls
+/// this function first.
 pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<()> {
     let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
     let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.stream).await? } else { None };

@@ -21,8 +21,8 @@ pub struct Base {
     pub whole: Checkpoint,
 }
 
-/// Returns the newest complete snapshot that is consistent at or before `end`, or `None` if there is none. The order in
-/// the log decides, not clocks.
+/// Returns the newest complete snapshot that becomes consistent at or before `end`, or `None` if there is none.
+/// Compares positions in the journal, not times.
 ///
 /// # Errors
 /// Corrupt, when the snapshot or anything on the way to it is damaged.
@@ -53,8 +53,8 @@ pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Op
     Ok(None)
 }
 
-/// Finds the first note in `frame` for which `wanted` returns a head. Returns this head, and the position of each
-/// partition at the note.
+/// Finds the first note in `frame` for which `wanted` returns a checkpoint. Returns that checkpoint, and the positions
+/// that the journal had reached at the note.
 fn note(
     disk: &Arc<dyn Disk>,
     keys: &Keys,

@@ -119,9 +119,9 @@ impl Shared {
 impl Source for Past {
     crate::without!(repin, kept, keep, problem, is_near_limit);
 
-    /// Until the engine asks the tail for a batch, returns [`Span::whole`], where the destination becomes consistent.
-    /// After that, returns [`Span::end`]. Also names the partitions that ended before the span, because the engine may
-    /// forget partitions that a head does not name.
+    /// Returns [`Span::whole`] at first, so that the engine knows where the destination becomes consistent. Once the
+    /// engine has asked the tail for a batch, returns [`Span::end`]. The result also lists the partitions that ended
+    /// before the span; otherwise the engine might forget them.
     fn head(&self) -> Fut<'_, Checkpoint> {
         let span = &self.0.span;
         // ORDERING: Relaxed, because the same task uses the tail and asks for heads.

@@ -79,9 +79,9 @@ pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64
     }
 }
 
-/// Fails if `time` lies in a gap, where the source's state is unknown. A gap lasts from the last captured change until
-/// capturing began again. The segment `first` follows a gap if its initial `state` holds no positions, unless it is the
-/// journal's very first segment.
+/// Fails if `time` lies in a gap just before the segment `first`, because the source's state is unknown there. `state`
+/// is the journal's state at the start of that segment. If `state` holds no positions, a gap precedes the segment,
+/// unless the segment begins with frame 1. The gap lasts from the last captured change until the segment was begun.
 fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
     if !state.reached.is_empty() || first == 1 {
         return Ok(());
@@ -102,7 +102,7 @@ fn empty_journal() -> Error {
 }
 
 /// Reads from `reader` until it finds the recovery point for `bound`. `latest` is the latest commit time before the
-/// reader's start. The caller passes it because a new reader may not know it yet.
+/// reader's start. A new reader may not know that time yet, so the caller passes it.
 fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<RecoveryPoint> {
     let mut seeker = Seeker {
         bound,
@@ -166,8 +166,8 @@ struct Seeker<'b> {
 }
 
 impl Seeker<'_> {
-    /// Sets the starting position of each partition from `reached`. If the reader has already returned a batch, pass it
-    /// as `first`: its partition then starts where that batch begins.
+    /// Sets the starting position of each partition from `reached`. If the reader has already returned a batch, pass
+    /// that batch as `first`. The batch's partition then starts at the beginning of the batch.
     fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
         self.began = true;
         for (partition, position) in reached.iter() {
@@ -176,8 +176,9 @@ impl Seeker<'_> {
         }
     }
 
-    /// Records the first frame with a change after the stopping point of `partition`. This is `frame`, unless a
-    /// transaction is still open: then it is the frame in which that transaction began.
+    /// Notes that the search has stopped for `partition`, in `frame`. The partition's remaining changes begin in
+    /// `frame`, or in an earlier frame if a transaction is still open. `self.frame` keeps the earliest such frame of
+    /// all partitions.
     fn stop_at(&mut self, partition: &PartitionId, frame: u64) {
         let frame = self.open.remove(partition).unwrap_or(frame);
         self.frame = if self.frame == 0 { frame } else { self.frame.min(frame) };

@@ -22,7 +22,7 @@ pub(super) struct SpanReader {
     fill: usize,
     from: Checkpoint,
     end: Checkpoint,
-    /// The position up to which each partition was returned; at first, where reading begins.
+    /// For each partition, the position after the last returned change. Initially, the position where reading begins.
     delivered: Checkpoint,
 }
 
@@ -44,7 +44,7 @@ impl SpanReader {
         Ok(Self { reader, through, fill, from, end, delivered })
     }
 
-    /// Returns the first frame that is needed to read the remaining changes, or an earlier one.
+    /// Returns the sequence of a frame from which reading can resume: no earlier frame holds a remaining change.
     pub(super) fn needs(&self) -> u64 {
         self.reader.needs()
     }

@@ -1,9 +1,9 @@
 //! The tail that replays a range of a journal. It returns changes as fast as the destination takes them, or at a speed
 //! relative to their commit times.
 //!
-//! The tail pauses twice. At the consistent point, [`super::Span::whole`], it waits until the destination has durably
-//! stored all earlier changes. The reason: an earlier change may refer to a row that the destination lacks, but a later
-//! change must not. At the end of the span, the tail waits until the caller stops the pipeline.
+//! The tail pauses twice. First it pauses at [`super::Span::whole`], where the destination becomes consistent, until
+//! all earlier changes are durable there. The reason: a change before that point may refer to a missing row, but for a
+//! later change a missing row is an error. At the end of the span, the tail waits until the caller stops the pipeline.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

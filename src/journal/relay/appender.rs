@@ -1,10 +1,11 @@
-//! The appender writes captured batches into the journal, on a thread of its own, because it waits for the disk.
+//! The appender writes captured batches into the journal. It has its own thread, because it blocks on the disk.
 //!
-//! One fsync covers all waiting data. While one group is written, the appender fills the next one. If only one small
-//! change waits, the appender writes it itself, because waking another thread would take longer. On a full disk, the
-//! appender removes segments that nothing needs. If there are none, it waits. While it waits, it accepts no batches. So
-//! the source runs out of batch buffers, and reading pauses. Any other failure of the disk ends the appender, and with
-//! it the capture.
+//! One fsync covers a *group*: all data that waits. While the flusher thread writes one group, the appender fills the
+//! next. If only one small change waits, the appender does the write itself, because waking the flusher takes longer.
+//!
+//! If the disk is full, the appender removes unneeded segments. If there are none, the appender waits and accepts no
+//! batches. The source then runs out of batch buffers, and reading pauses. Any other failure of the disk ends the
+//! appender and the capture.
 //!
 //! The appender also writes the pages of a snapshot, one at a time. They share the fsync of the changes around them, so
 //! a snapshot adds no wait to a change. The appender refuses a snapshot that would take half of the disk's free space.
@@ -101,7 +102,7 @@ pub(super) struct Appender {
     pub(super) now: fn() -> Micros,
     /// When `tidy` ran last.
     pub(super) tidied: Instant,
-    /// The readers and snapshots that hold back retention and were already logged.
+    /// The readers and snapshots that keep the journal above its limits. The appender has already warned about these.
     pub(super) reported: Vec<Held>,
     /// Bytes of pages in the current snapshot.
     pub(super) snapshot_bytes: u64,
@@ -252,9 +253,9 @@ impl Appender {
         Ok(done.removed > 0)
     }
 
-    /// Saves what each destination still needs, and removes unneeded segments that exceed the limits. The caller sets
-    /// `full` if the disk is full. Then the oldest segment may be removed even if it is within the limits. The value of
-    /// `full` says whether it may be removed although a snapshot or a reader needs it.
+    /// Saves which frames each destination still needs. Then removes unneeded segments while the journal exceeds its
+    /// limits. If the disk is full, pass `Some` as `full`: then the oldest segment may go even if the journal is within
+    /// its limits. The [`Eviction`] says whether that includes a segment that a snapshot or a reader needs.
     fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
         let _alone = lock(&self.cursor_lock);
         let needs = self.hub.needs();
@@ -386,8 +387,8 @@ impl Appender {
         }
     }
 
-    /// Checks that there is room for `bytes` more bytes of a snapshot. A snapshot must not displace the previous
-    /// snapshot, or frames that a destination needs. It must also leave disk space for new changes.
+    /// Checks that there is room for `bytes` more bytes of a snapshot. The new snapshot must fit beside the previous
+    /// snapshot and the frames that destinations need. It must also leave disk space for new changes.
     fn require_room(&self, bytes: u64) -> Result<()> {
         let limit = self.retention.bytes;
         if self.writer.room(&self.retention)?.saturating_sub(limit / SPARE) <= bytes {

@@ -1,8 +1,8 @@
 //! Decides where a capture begins.
 //!
-//! A capture reads the source into the journal. It begins where the journal ends, if the source still has what follows.
-//! If not, the journal records a gap. The capture then begins where the stream that requested it needs to start: at
-//! that stream's checkpoint, or at a new pin. If no stream requested it, the capture begins as early as the source
+//! A capture reads the source into the journal. It begins where the journal ends, if the source still has the later
+//! changes. Otherwise the journal records a gap, and the start depends on the [`Requester`]. For a stream, the capture
+//! begins at the stream's checkpoint, or at a new pin. Without a stream, the capture begins as early as the source
 //! allows, because destinations that connect later may need all of these changes.
 
 use super::hub::copy_of;
@@ -15,8 +15,8 @@ use crate::source::{Fut, Tail};
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
 pub(super) enum Requester<'a> {
-    /// A destination that reads the journal now: the name of its stream, and its checkpoint. Even if the source does
-    /// not answer, the destination can read the journal.
+    /// A destination that reads the journal now: the name of its stream, and its checkpoint. For this requester the
+    /// capture starts even if the source is unreachable, so that the destination gets what the journal holds.
     Follower(&'a str, &'a Checkpoint),
     /// A destination that does not read the journal now: the name of its stream, and its checkpoint. The journal stores
     /// changes for it.
@@ -29,7 +29,7 @@ pub(super) enum Requester<'a> {
 
 impl Relay {
     /// Returns whether the last capture ended because the source no longer had the next changes. Some sources report
-    /// this only on a read, so opening a new stream would not detect it.
+    /// such a gap only on a read, not when their stream is opened.
     fn was_lost(&self) -> bool {
         let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
         ended.is_some_and(|error| error.fault() == Fault::PositionLost)
@@ -125,7 +125,7 @@ impl Relay {
         .await
     }
 
-    /// Pins the source itself. `again` is set if it was pinned before.
+    /// Pins the underlying source, not the journal. Set `again` if the source was pinned before.
     pub(super) async fn source_pin(&self, again: bool) -> Result<Checkpoint> {
         if again { self.source.repin().await } else { self.source.pin().await }
     }
@@ -144,9 +144,10 @@ impl Tail for FailedTail {
     }
 }
 
-/// Returns whether the journal's end, `reached`, is before `sink`, the checkpoint of a destination. This happens only
-/// if the journal has lost its newest frames. Compares only the partitions that are in both checkpoints, because either
-/// one may have forgotten ended partitions. If they share no partition, returns true unless `reached` covers `sink`.
+/// Returns whether a destination is ahead of the journal, which happens only if the journal has lost its newest frames.
+/// `reached` is the journal's end, and `sink` is the destination's checkpoint. Compares only the partitions that both
+/// list, because either may have forgotten ended partitions. If they share no partition, returns true unless `reached`
+/// covers `sink`.
 fn ends_before(reached: &Checkpoint, sink: &Checkpoint) -> bool {
     match reached.iter().any(|(partition, _)| sink.names(partition)) {
         true => reached.iter().any(|(partition, at)| sink.get(partition) > at),

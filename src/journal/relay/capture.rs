@@ -14,8 +14,8 @@ use crate::source::{Fut, Source, Tail};
 /// LIMIT: how often the capture checks whether the source's retained history has reached half of its size limit.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// LIMIT: how often the capture asks which ended partitions the source still lists, in periods of [`LOOK_EVERY`]. The
-/// journal can forget those that are no longer listed.
+/// LIMIT: while the journal tracks ended partitions, the capture requests the source's head once in this many periods
+/// of [`LOOK_EVERY`]. If the head no longer lists an ended partition, the journal may forget that partition.
 const HEAD_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
 
 /// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower

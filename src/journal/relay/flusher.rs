@@ -1,7 +1,7 @@
 //! The flusher thread writes frames to the disk while the appender thread encodes the next frames.
 //!
-//! Invariant: the flusher writes only frames that were collected before the call of [`Flusher::begin`]. So the durable
-//! end of the journal is always the end of a batch whose number the appender knows.
+//! Invariant: the flusher writes only frames that were collected before the call of [`Flusher::begin`]. So each write
+//! ends exactly at the end of a batch, and the appender knows which batch.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -63,7 +63,7 @@ impl Flusher {
         &self.results
     }
 
-    /// Marks the flusher as idle, and returns the `received` result of its write.
+    /// Marks the flusher as idle, and returns whether the write succeeded. `received` comes from [`Flusher::results`].
     pub(super) fn ended(&mut self, received: Result<Result<u64>, crossbeam_channel::RecvError>) -> Result<()> {
         self.busy = false;
         received.map_err(|_| Error::bug("cannot write to the journal: its disk thread has panicked"))?.map(drop)

@@ -2,8 +2,8 @@
 //! and from the journal while the destination is behind.
 //!
 //! Invariant: batches come in the order in which they were captured, each exactly once, from memory or from the
-//! journal. Reading from the journal ends at a batch whose number in the ring (the newest batches in memory) is known.
-//! So the switch to memory skips nothing and repeats nothing.
+//! journal. The *ring* holds the newest batches in memory, by number. The follower stops reading the journal only where
+//! it knows the number of the next batch. So the switch to memory skips nothing and repeats nothing.
 
 use std::sync::Arc;
 
@@ -54,15 +54,15 @@ pub(super) struct Follower {
     keys: Keys,
     read_from: ReadFrom,
     reading: Option<Reading>,
-    /// The search that is running. If the caller drops the future of `next`, the next call waits for the same search.
-    /// If each call started over, the search might never finish.
+    /// The running search for the next change in the journal. If the caller drops the future of `next`, the next call
+    /// waits for the same search. If each call started over, the search might never finish.
     opening: Option<Opening>,
     /// The checkpoint up to which this follower has returned changes. It starts at the destination's checkpoint.
     delivered: Checkpoint,
-    /// Positions in the destination's checkpoint that the journal lacks. In each batch that it returns, the follower
-    /// replaces the journal's equivalent position with the destination's.
+    /// Translates positions of the journal into equivalent positions of the destination. The two can differ if the
+    /// destination once read the source directly; see [`Alias`].
     aliases: Vec<Alias>,
-    /// Where the follower last switched from the journal to memory. If it falls behind again, it searches from there.
+    /// Where the follower last stopped reading the journal. If the follower falls behind again, the search starts here.
     resume_point: Option<ResumePoint>,
 }
 
@@ -160,8 +160,8 @@ impl Follower {
         }));
     }
 
-    /// Waits for the running read of the journal, and returns its batch. Returns `None` if no read is running, or if it
-    /// found no changes.
+    /// Waits until the current read of the journal ends, and returns the batch. Returns `None` if no read was started,
+    /// or if the read found no changes.
     async fn read(&mut self) -> Result<Option<Batch>> {
         let Some(reading) = self.reading.as_mut() else { return Ok(None) };
         let ended = reading.await;

@@ -1,15 +1,15 @@
 //! Maps a destination's checkpoint to the first journal frame that the destination still needs. Pure: does no I/O.
 //!
-//! The index stores the positions of all partitions at some of the journal's frames. A destination that has reached all
-//! positions of one of these frames needs only later frames. Invariant: the answer is never later than what the
-//! destination needs. It may be earlier, because the index is sparse.
+//! Each entry of the index holds a frame's sequence number and the checkpoint at the end of that frame. A destination
+//! that has reached this checkpoint needs only later frames. Invariant: a lookup never skips a frame that the
+//! destination needs. It may return an earlier frame than necessary, because only some frames have an entry.
 
 use crate::model::{Checkpoint, PartitionId};
 
 /// LIMIT: entries of the index. Beyond this number, the index drops every second entry.
 const MOST: usize = 512;
 
-/// A sparse index of a journal, oldest first. Each entry holds the checkpoint at the end of a frame, and its sequence.
+/// A sparse index of a journal, oldest first. Each entry is (checkpoint at the end of a frame, the frame's sequence).
 #[derive(Debug, Default)]
 pub struct FrameIndex(Vec<(Checkpoint, u64)>);
 
@@ -30,7 +30,8 @@ impl FrameIndex {
         }
     }
 
-    /// Removes the partitions `gone` from all entries. Otherwise a destination that forgot them would match no entry.
+    /// Removes the partitions `gone` from all entries. Otherwise a destination whose checkpoint no longer lists these
+    /// partitions would seem to be behind every entry.
     pub fn forget(&mut self, gone: &[PartitionId]) {
         for (reached, _) in &mut self.0 {
             reached.retain(|partition| !gone.contains(partition));

@@ -121,7 +121,8 @@ impl Hub {
     }
 
     /// Notes that the journal durably holds everything up to batch `number`. The journal ends at frame `sequence`, with
-    /// its partitions at `reached`. `closed` holds the last transaction boundary of each partition that has a new one.
+    /// its partitions at `reached`. For each partition in which a transaction has just ended, `closed` holds the latest
+    /// such end.
     pub(super) fn settle(&self, number: u64, sequence: u64, reached: &Checkpoint, closed: &Checkpoint) {
         {
             let mut state = self.lock();
@@ -135,8 +136,8 @@ impl Hub {
         self.notify();
     }
 
-    /// Returns the first frame that each known destination still needs. Leaves out a destination if that frame is
-    /// unknown. Also adds the journal's current end to the frame index, for later calls.
+    /// Returns, for each destination, the first frame that it still needs. Omits destinations for which the hub cannot
+    /// tell. Also adds the journal's current end to the frame index, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
         let State { index, reached, sequence, releases, .. } = &mut *state;
@@ -144,8 +145,8 @@ impl Hub {
         releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
     }
 
-    /// Records that a destination at the checkpoint `reached` needs only the frames from `needs` on. Followers report
-    /// this while they read the journal, because after a restart the hub knows only the journal's end.
+    /// Records that a destination at the checkpoint `reached` needs only the frames from `needs` on. After a restart
+    /// the frame index is empty, so followers fill it with this call while they read the journal.
     pub(super) fn note_progress(&self, reached: &Checkpoint, needs: u64) {
         self.lock().index.note(reached, needs.saturating_sub(1));
     }
@@ -157,8 +158,8 @@ impl Hub {
         ended.filter(|partition| !state.unlisted.contains(partition)).cloned().collect()
     }
 
-    /// Records which of the `ended` partitions the source's `head` no longer lists. The caller must request the head
-    /// after these partitions have ended in the journal.
+    /// Records which of the `ended` partitions are missing from `head`, the source's head. The caller must first see
+    /// these partitions end in the journal, and only then request the head.
     pub(super) fn note_unlisted(&self, head: &Checkpoint, ended: Vec<PartitionId>) {
         if !head.is_empty() {
             self.lock().unlisted.extend(ended.into_iter().filter(|partition| !head.names(partition)));
@@ -169,7 +170,7 @@ impl Hub {
         self.lock().unlisted.clone()
     }
 
-    /// Adds to `head` the ended partitions that the journal still names.
+    /// Adds to `head` each partition that has ended, if the journal still tracks that partition.
     pub(super) fn add_ended_partitions(&self, head: &mut Checkpoint) {
         let state = self.lock();
         let ended = state.reached.iter().filter(|(_, at)| **at == Position::End);

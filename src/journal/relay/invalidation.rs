@@ -1,12 +1,11 @@
 //! Invalidates the journal's registered readers when the source's history was replaced.
 //!
-//! A source can lose the end of its log in a failover, or when it is restored from a backup. Then it writes other
-//! changes, and soon reaches positions that destinations already have. Their old checkpoints would seem valid, although
-//! the destinations lack some of the new changes. So when the relay detects the loss, it invalidates all registered
-//! readers before it writes the gap. The flag is in each reader's file, so it survives a restart.
+//! A source can lose the end of its log in a failover, or when it is restored from a backup. The source then reuses the
+//! lost positions for new changes. A destination's old checkpoint would soon seem valid again, although the destination
+//! lacks those new changes. So when the relay detects the loss, it invalidates all registered readers before it records
+//! the gap. Each reader's file stores the `invalidated` flag, so the flag survives a restart.
 //!
-//! Invariant: after the gap, an invalidated reader continues only from a position that the relay gave it or the source
-//! accepted.
+//! Invariant: after the gap, an invalidated reader may resume only at a checkpoint in [`ValidStarts`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,8 +18,8 @@ use crate::model::Checkpoint;
 /// A destination: the name of its stream, and its checkpoint.
 pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
 
-/// The checkpoint at which each stream may resume after the last gap. Each is known to be valid: the relay returned it
-/// as a pin, or the source opened a stream there.
+/// The checkpoint at which each stream may resume after the last gap. A checkpoint is listed only if the relay has
+/// returned it as a pin, or if the source has opened a tail there.
 #[derive(Clone, Default)]
 pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
 
@@ -30,7 +29,7 @@ impl ValidStarts {
         lock(&self.0).insert(name.to_owned(), start.tail());
     }
 
-    /// Fails if `reader` is invalidated, unless it may resume at the checkpoint `from`.
+    /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
     fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
         let Some(reader) = reader.filter(|reader| reader.invalidated) else { return Ok(()) };
         if lock(&self.0).get(&reader.name).is_some_and(|start| *start == from.tail()) {
@@ -74,8 +73,8 @@ impl Relay {
     }
 
     /// Registers a destination, so that the journal keeps the frame `needs` and all later ones for it. If `needs` is
-    /// `None`, a valid registration stays unchanged; if there is none, the journal keeps all frames for the
-    /// destination.
+    /// `None`, the journal keeps all frames, unless the destination already has a valid registration. That registration
+    /// then stays unchanged.
     ///
     /// # Errors
     /// PositionLost, when the source's history was replaced during this call.

@@ -308,8 +308,8 @@ impl Relay {
         })
     }
 
-    /// Returns the shared state of the running capture. Starts a capture if none is running; [`begin`] decides where it
-    /// begins.
+    /// Returns the shared state of the running capture. If no capture is running, starts one; the module [`begin`]
+    /// chooses the start position.
     async fn ensure(self: &Arc<Self>, requester: Requester<'_>) -> Result<Arc<Hub>> {
         let mut running = self.running.lock().await;
         if let Some(hub) = self.reap_capture(&mut running).await? {
@@ -336,7 +336,8 @@ impl Relay {
     }
 
     /// Returns the position from which the stream `name` follows the journal after its first copy. The position is a
-    /// transaction boundary in the journal. The source's head would not do, because the journal may lack that position.
+    /// transaction boundary in the journal. The source's head is unsuitable, because the journal may lack that
+    /// position.
     async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         let hub = self.ensure(Requester::Pin { again }).await?;
         let start = hub.transaction_boundary().await?;
@@ -384,8 +385,8 @@ struct Journaled {
 impl Source for Journaled {
     crate::without!(kept, is_near_limit);
 
-    /// Returns the source's head, and adds the ended partitions that the journal still names. A destination must not
-    /// forget these yet: it still has to report that it has all of their changes.
+    /// Returns the source's head, plus the ended partitions that the journal still tracks. This keeps a destination
+    /// from forgetting such a partition before the destination has reported the partition's end.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
             let mut head = self.relay.source.head().await?;

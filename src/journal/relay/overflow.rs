@@ -1,15 +1,15 @@
 //! Reads a source directly, and switches to a journal when the destination's backlog grows too large for the source.
 //!
-//! When the history that the source keeps reaches half of its size limit ([`Source::is_near_limit`]), the direct stream
-//! ends with a transient error. A relay then reads the source into a journal, from the destination's last known
+//! The source keeps its history only up to a size limit. At half of that limit ([`Source::is_near_limit`]), the direct
+//! stream ends with a transient error. A relay then reads the source into a journal, from the destination's last known
 //! checkpoint. The relay begins even if no pipeline asks for a stream, because the destination may hang. From then on
 //! the journal takes everything, and the source may forget what the journal has. If the destination has caught up with
 //! the journal when a stream is opened, driftless deletes the journal and reads directly again.
 //!
 //! Invariants: the source may discard a change only if the destination or the journal has it. If the journal holds
-//! changes that the destination lacks, the destination reads them there, even if an earlier process wrote them. The
-//! direct stream and the relay never read at the same time. A destination may have positions that the journal lacks,
-//! see [`super::super::aliases`].
+//! changes that the destination lacks, the destination reads the journal, even a journal that an earlier process left.
+//! The direct stream and the relay never read at the same time. A destination may have positions that the journal
+//! lacks, see [`super::super::aliases`].
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -88,8 +88,8 @@ impl Overflow {
         lock(&self.watcher).get_or_insert_with(|| tokio::spawn(watch_source(Arc::downgrade(self))));
     }
 
-    /// Returns the folder of the journal, if the journal exists and holds anything. An earlier process may have left
-    /// it.
+    /// Returns the folder of the journal, or `None` if the folder is missing or has no segments. The journal may be
+    /// left over from an earlier process.
     fn existing_journal(&self) -> Result<Option<Arc<dyn Disk>>> {
         let Some(disk) = (self.open_existing)() else { return Ok(None) };
         let names = disk.names().map_err(|error| Error::config("cannot look for a journal").because(error))?;

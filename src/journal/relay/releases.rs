@@ -1,9 +1,9 @@
 //! Decides which part of its history the source may forget. Pure: does no I/O.
 //!
 //! Invariant: the source keeps everything that the journal does not durably hold, because a restart continues there.
-//! With `ack: sink`, it also keeps everything that a destination lacks, because then the journal is a cache that may be
-//! lost. There is one exception: if the source's history has reached half of its size limit, the source may forget
-//! everything that the journal has. Destinations that are behind then read the journal.
+//! With `ack: sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
+//! There is one exception: if the source's history has reached half of its size limit, the source may forget everything
+//! that the journal has. Destinations that are behind then read the journal.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +46,8 @@ impl Releases {
         self.sinks.iter().filter_map(|(name, upto)| Some((name.as_str(), upto.as_ref()?)))
     }
 
-    /// Returns the positions up to which the source may forget its history, if the journal is durable up to `durable`.
-    /// The source must keep everything of a partition that the result does not name.
+    /// Returns the positions up to which the source may forget its history. `durable` is the journal's durable end. If
+    /// a partition is missing from the result, the source must keep that partition's whole history.
     pub fn upto(&self, durable: &Checkpoint) -> Checkpoint {
         if self.ack == Ack::Journal || self.is_near_limit {
             return durable.clone();

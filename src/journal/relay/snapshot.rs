@@ -1,10 +1,10 @@
-//! Keeps a fresh snapshot of the source in the journal, from which the state at a later instant can be restored.
+//! Keeps a recent snapshot of the source in the journal. A restore begins with a snapshot and applies later changes.
 //!
 //! Invariant: a snapshot begins and ends at a head, the newest position of the source. Its pages and the changes
 //! between the two heads together give the state at the second head. None of these changes may be a patch that changes
 //! a row's key. Such a patch takes values from the row under the old key, and the pages may have an older or newer
-//! version of that row. Reading begins only after the store shows everything that the journal held when the snapshot
-//! began.
+//! version of that row. Before the first page is read, the source's store must show every change that the journal held
+//! at the snapshot's start.
 //!
 //! If the store can be frozen, all pages are from one moment, and the snapshot is consistent at the head right after
 //! that moment. But a table that is emptied later looks empty even in that frozen view. A snapshot may have to start

@@ -1,8 +1,8 @@
 //! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
 //!
-//! An edit keeps the number of changes, their order and the marks, and so every position. A change that is left out
-//! keeps its index but has no effect. In a scan, whose positions are keys and not counts, such changes can also be
-//! removed. Bytes that were left out or replaced are removed from the arena, too.
+//! An edit preserves the number of changes, their order and the marks. So all positions stay the same. A change that is
+//! left out keeps its index but has no effect. Only a scan can remove such changes altogether, because its positions
+//! are keys and not counts. Bytes that were left out or replaced are removed from the arena, too.
 
 use super::{Batch, Op, Row, Span, Steps};
 use crate::error::Result;
@@ -117,9 +117,9 @@ impl Batch {
         self.forgotten
     }
 
-    /// Moves the end of a page back to its last remaining change. Otherwise the page's position would contain the key
-    /// of a change that was left out. `trailing` is the number of left-out changes after the last remaining one. The
-    /// next page reads and counts them again. The page must have a change.
+    /// Moves the last mark of a scanned page back to the last row that the filter kept. Otherwise the mark would reveal
+    /// the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They are subtracted from
+    /// [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
     pub fn end_with_last_change(&mut self, trailing: u64) {
         self.forgotten -= trailing;
         let last = self.position(self.len() - 1);
@@ -128,7 +128,7 @@ impl Batch {
         }
     }
 
-    /// Clears the marks of this page, which must have no changes. A scan by key can then reuse it for the next rows.
+    /// Clears the marks, so that a scan by key can reuse this batch for its next page. The batch must be empty.
     pub fn unmark(&mut self) {
         assert!(self.is_empty(), "a batch must have no changes when `unmark` is called");
         self.buffers.marks.clear();

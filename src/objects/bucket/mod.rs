@@ -108,7 +108,7 @@ impl Bucket {
         format!("{}{}", self.settings.prefix, if self.has_azure_names() { in_azure(name) } else { name })
     }
 
-    /// Sends a request about the object `name`. An error says that `verb` failed for it.
+    /// Sends a request about the object `name`. `verb` names the action in error messages.
     async fn send<'a, T, F>(&'a self, verb: &str, name: &str, request: impl FnOnce(&'a Clients, Path) -> F) -> Result<T>
     where
         F: Future<Output = object_store::Result<T>>,
@@ -118,7 +118,8 @@ impl Bucket {
         request(self.clients().await?, path).await.map_err(|error| translated(&attempt(), &error))
     }
 
-    /// Lists the keys that begin with `prefix` and come after `after`. The names of the objects are whole keys.
+    /// Lists the keys that begin with `prefix` and come after `after`. Each returned object has its full key as its
+    /// name, including the prefix.
     async fn keys(&self, prefix: String, after: Option<String>) -> Result<BoxStream<'_, Result<Object>>> {
         let (clients, is_flat) = (self.clients().await?, self.settings.layout == Layout::Recordings);
         let attempt = format!("list {}", self.settings);

@@ -34,8 +34,8 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
 /// Temporary credentials are reloaded this long before they expire. They last at least 15 minutes.
 const REFRESH_MARGIN: Duration = Duration::from_secs(300);
-/// The shortest time for which credentials are cached. Without it, each request would reload credentials that expire
-/// soon.
+/// The shortest time for which credentials are cached. Without this minimum, credentials that are about to expire would
+/// be reloaded for every request.
 const MIN_CREDENTIALS_TTL: Duration = Duration::from_secs(6);
 /// LIMIT: how long the provider of credentials may take to answer.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ const UNVERSIONED: &str = "null";
 
 /// The requests to one bucket that `object_store` lacks.
 pub(super) struct Requests {
-    /// A client that completes an upload only if its object does not exist.
+    /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,
     http: HttpClient,
     bucket: String,
@@ -150,8 +150,8 @@ struct Version {
     storage_class: String,
 }
 
-/// Returns the oldest version of each key in a page. The last key may have older versions on the next page, so it waits
-/// in `pending` for the next call. Pure.
+/// Returns the oldest version of each key in a page. The page's last key may have older versions on the next page, so
+/// that key is held back in `pending` until the next call. Pure.
 fn oldest(versions: Vec<Version>, pending: &mut Option<Object>) -> Vec<Object> {
     let mut objects = Vec::new();
     for Version { key, version_id, is_latest, tag, size, storage_class } in versions {

@@ -153,7 +153,7 @@ impl Streams {
         sleep_until(at).await;
     }
 
-    /// Returns an iterator that starts after `offset`, and retries transient errors. If `offset` names a record,
+    /// Returns an iterator that starts after `offset`, and retries transient errors. If `offset` has a sequence number,
     /// success proves that DynamoDB still has all later records.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! Reads all shards of a stream, in one task.
 //!
-//! The task is one loop, so everything that it sends has one order. It requests pages of different shards at the same
-//! time, and passes them to the tail one after the other. When a shard ends, its *children* continue it. The task first
-//! *announces* the children: it sends their first positions. Only then does it send the shard's end. It lists the
-//! shards when the stream is opened, when a shard has ended, and for a while after that.
+//! The task is a single loop, so it sends everything in a well-defined order. It requests pages of different shards at
+//! the same time, and passes them to the tail one after the other. When a shard ends, its *children* continue it. The
+//! task first *announces* the children: it sends their first positions. Only then does it send the shard's end. The
+//! task lists the shards when the stream is opened and when a shard ends. It repeats each such listing a few times.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -177,8 +177,8 @@ impl Follower {
         }
     }
 
-    /// Sends the first positions of shards that were listed after their parent had ended. Then begins to read the
-    /// shards that are ready.
+    /// Announces each shard that appeared in a listing only after its parent had ended. Then begins to read the shards
+    /// that are ready.
     async fn begin_shards(&mut self) -> Result<()> {
         for (shard, offset) in self.lineage.late() {
             self.announce(&shard, offset).await?;
@@ -233,7 +233,8 @@ impl Follower {
         }
     }
 
-    /// Returns when a shard's next page is due. If a request for the head waits for this shard, that may be sooner.
+    /// Returns when a shard's next page is due. The page may be due sooner if a request for the head waits for this
+    /// shard.
     fn page_due(&self, shard: &str, reader: &Reader) -> Instant {
         let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
         let since = waits.map(PendingHead::from).min();
@@ -376,8 +377,8 @@ impl Follower {
         }));
     }
 
-    /// Processes a listing of the shards. If a fully read shard has a listed child, waits `stream_settle` for more
-    /// children to appear. A listing after that time ends the shard.
+    /// Processes a listing of the shards. If the listing shows a child of a fully read shard, more children may still
+    /// appear. So the shard's end is sent only after another listing, at least `stream_settle` later.
     async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
         let attempt = format!("follow table {}", self.streams.access().table());

@@ -1,13 +1,13 @@
 //! Decides when the reader can answer a request for the head. The *head* is the position after the last record that
 //! existed at the time of the request. Pure: the caller passes the times.
 //!
-//! DynamoDB does not report where an open shard ends. It allows only two readers per shard, so driftless cannot spend
-//! one on finding the end. So the running reader finds the head. It has *passed* a shard when it has read all records
-//! that existed at the time of the request. That is known in one of two cases:
+//! DynamoDB does not report where an open shard ends. It also allows only two readers per shard, so driftless cannot
+//! start an extra reader to look for the end. Instead, the running reader finds the head. The reader has *passed* a
+//! shard when it has read all records that existed at the time of the request. Either of two observations proves that:
 //! - The last two pages were empty, and both were requested at least `stream_settle` after the request for the head. By
 //!   then, all older records were readable.
-//! - A record was made later than the request, by the service's own clock. This is the usual case for a shard that is
-//!   written all the time.
+//! - The reader has read a record that is newer than the request, by the service's own clock. This is the usual case
+//!   for a busy shard.
 //!
 //! If a shard has ended, the reader must pass its children instead.
 //!
@@ -25,11 +25,12 @@ use super::offset::Offset;
 /// A request for a head that was not answered yet.
 #[derive(Debug)]
 pub struct PendingHead {
-    /// The time by which all records that existed at the request are readable: `settle` after the request. An empty
-    /// page counts only if it was requested at this time or later.
+    /// The time of the request for the head, plus `settle`. By then, all records from before the request are readable.
+    /// An empty page counts only if it was requested at this time or later.
     from: Instant,
     settle: Duration,
-    /// The service's time, in seconds, when it answered the first page after the request.
+    /// The time of the request for the head by DynamoDB's clock, in seconds. Taken from the first page that was
+    /// requested afterwards.
     second: Option<i64>,
     passed: BTreeSet<String>,
 }
@@ -43,8 +44,8 @@ pub struct PageTimes {
     pub second: Option<i64>,
     /// When the last record of the page was made, in seconds of the service's clock; `None` if the page is empty.
     pub newest: Option<i64>,
-    /// If the shard is open and seems idle (enough empty pages in a row), the time at which the previous page was
-    /// requested. Otherwise `None`.
+    /// When the previous page was requested. Set only if the shard is open and seems idle (enough empty pages in a
+    /// row).
     pub quiet: Option<Instant>,
 }
 
@@ -107,8 +108,8 @@ impl PendingHead {
         self.from
     }
 
-    /// Marks `shard` as caught up (passed) if the `times` of a page show that the reader has read all records that
-    /// existed at the request for the head.
+    /// Marks `shard` as passed if a page's `times` show that the reader has caught up. The reader has caught up once it
+    /// has read all records from before the request for the head.
     pub fn page(&mut self, shard: &str, times: &PageTimes) {
         if times.asked + self.settle >= self.from && self.second.is_none() {
             self.second = times.second;
@@ -122,8 +123,8 @@ impl PendingHead {
         }
     }
 
-    /// If the reader has caught up with (passed) `parent`, marks its child `shard` as caught up, too. All records of
-    /// the child are then newer than the request for the head.
+    /// Marks `shard` as passed if its `parent` is marked as passed. In that case, all records of `shard` are newer than
+    /// the request for the head.
     pub fn follows(&mut self, shard: &str, parent: &str) {
         if self.passed.contains(parent) {
             self.passed.insert(shard.to_owned());

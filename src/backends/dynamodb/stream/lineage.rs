@@ -3,17 +3,17 @@
 //!
 //! When a shard ends, its *children* continue it. A shard is *remembered* if the checkpoint of a lane names it.
 //!
-//! This module keeps the following rules. Each is easy to miss: other readers of DynamoDB streams have broken it.
+//! This module keeps the following rules. They are easy to miss, and other programs have broken each of them.
 //! - A shard is read from its first record, and only after its parent has ended, no matter when it was found.
 //! - The reader sends all records of a shard, then the first positions of its children (it *announces* them), and then
 //!   the shard's end. So a lane that has received the end remembers the children, and a lane that remembers a child has
 //!   received all records of the shard.
-//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. A listed shard is a gap
-//!   if the lanes remember neither it, nor an ancestor, nor a descendant.
+//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. If the lanes remember
+//!   neither a listed shard nor any of its ancestors or descendants, that is a gap.
 //! - If a shard is remembered, has not ended and is no longer listed, that is a gap.
-//! - The lanes forget the end of a shard after listings have lacked the shard for a long time (decision 0020). So a
-//!   listing may have a shard that no lane remembers, but whose parent has ended. If the shard is open, it was listed
-//!   late. If it is closed, driftless may have read and forgotten it, so that is a gap.
+//! - The lanes forget a shard's end once the shard has been missing from listings for a long time (decision 0020). So a
+//!   listed shard may be unknown to all lanes, although its parent has ended. If such a shard is open, it was only
+//!   listed late. If it is closed, driftless may or may not have read it, so that is a gap.
 //!
 //! Listings may be wrong for a while. The caller decides how long to retry before it reports a gap. A shard is not
 //! forgotten only because one listing lacks it.
@@ -60,8 +60,8 @@ enum Stage {
     Announced,
     /// All records of the shard were sent, but not its end.
     Drained,
-    /// The shard has ended, because at startup all lanes had a position in one of its descendants. But some lanes lack
-    /// the shard's end, so it must still be sent.
+    /// The shard has ended, but some lanes lack its end, so the end must still be sent. driftless knows that the shard
+    /// has ended because at startup all lanes had a position in one of its descendants.
     EndPending,
     /// The end of the shard was sent.
     Ended,
@@ -86,12 +86,12 @@ impl Node {
     }
 }
 
-/// LIMIT: after the lanes may forget an ended shard, this process remembers it for this many seconds more. So if the
-/// shard reappears in a listing, it is not read twice. After a day, the service has deleted the records anyway.
+/// LIMIT: how many seconds longer than the lanes this process remembers an ended shard. So if the shard reappears in a
+/// listing, it is not read twice. After a day, the service has deleted the records anyway.
 const KEPT: i64 = 24 * 3600;
 
-/// LIMIT: the greatest age of an open shard in seconds. The service closes a shard after about a third of that time. If
-/// driftless does not know when a parent ended, it assumes that the child is this old.
+/// LIMIT: how long a shard can stay open, in seconds. DynamoDB closes a shard after about a third of this time. If
+/// driftless does not know when a shard ended, it assumes that the shard's children began this long ago.
 const OPEN: i64 = 12 * 3600;
 
 /// The shards of one stream: their parents, and how far each was read.
@@ -218,9 +218,9 @@ impl Lineage {
         Err(Gap(format!("shard {} follows {first}, which driftless has not read", shard.id)))
     }
 
-    /// Fails if driftless cannot tell whether it has already read the closed `shard`. If an earlier process ended the
-    /// shard's nearest known ancestor, that process may have read `shard`, too, and the lanes may have forgotten it
-    /// since. If this process ended the ancestor, `shard` is unread and was only listed late.
+    /// Fails if driftless may already have read and forgotten the closed `shard`. That is possible if an earlier
+    /// process sent the end of the shard's nearest known ancestor. If this process sent that end, `shard` is unread and
+    /// was only listed late.
     fn refuse_forgotten(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
         let known = |id: &str| self.0.get(id).filter(|node| node.stage != Stage::Found);
         let before = ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
@@ -233,8 +233,8 @@ impl Lineage {
         }
     }
 
-    /// Returns the shards to read now, each with the position to start after. They were announced, and their parents
-    /// have ended.
+    /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
+    /// was sent and its parent has ended.
     pub fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
         let early = |node: &Node| node.stage == Stage::Found && breaks("parents_first");
         let ready = move |node: &Node| early(node) || node.stage == Stage::Announced && self.parent_has_ended(node);
@@ -271,8 +271,8 @@ impl Lineage {
         self.0.get(id).is_some_and(|node| node.stage == Stage::Found)
     }
 
-    /// Returns the shards that were listed only after their parent had ended, each with its first position. The time in
-    /// that position is when the parent ended, because the shard may have records from then on.
+    /// Returns the shards that were listed only after their parent had ended, each with its first position. That
+    /// position holds the time at which the parent ended, because the shard's records may begin that early.
     pub fn late(&self) -> Vec<(String, Offset)> {
         let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
         let late = |(id, node): (&String, &Node)| {
@@ -341,8 +341,8 @@ fn passed<'a>(known: &'a BTreeMap<String, Progress>, parents: &Parents<'a>) -> B
     by_all.flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents)).collect()
 }
 
-/// Returns the shard `first` and its ancestors, up to the first one that is not listed. Terminates even if the listing
-/// has a cycle.
+/// Returns the shard `first`, its parent, its grandparent, and so on. Stops after a shard that has no parent or is not
+/// listed. Terminates even if the listing has a cycle.
 fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator<Item = &'a str> {
     let next = |id: &&'a str| parents.get(id).copied().flatten();
     std::iter::successors(first, next).take(parents.len() + 1)

@@ -5,12 +5,12 @@
 //!
 //! A position is forty digits, a slash, and twelve digits. The first number is the sequence number of the last record
 //! that was read. The second is a Unix time in seconds: the reader has read everything that was written to the shard
-//! before that time. Sequence numbers are decimal texts of different lengths, so they are padded; byte order is then
-//! their order.
+//! before that time. Sequence numbers are decimal texts of different lengths, so they are padded with zeros. Positions
+//! then sort correctly as bytes.
 //!
-//! Before the first record, the sequence number is zero. That position is still after [`Position::Start`], which means
-//! that some lane does not know the shard. The time in that position shows whether driftless can continue: if it is
-//! less than a day ago, the service has deleted no record of the shard.
+//! Before the first record, the sequence number is zero. Such a position still sorts after [`Position::Start`], because
+//! `Start` means that some lane does not know the shard. With sequence number zero, the time shows whether driftless
+//! can continue. If the time is less than a day ago, the service has deleted no record of the shard.
 
 use crate::error::{Error, Result};
 use crate::model::{PartitionId, Position};

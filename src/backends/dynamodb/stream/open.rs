@@ -55,8 +55,8 @@ pub(super) struct Opened {
 /// `manage` allows it, turns one on.
 ///
 /// # Errors
-/// Refused if there is no stream, or if its records lack the new state of items. `followed` is true if the pipeline has
-/// followed a stream before. Then a missing stream is Transient instead, because an operator may turn it on again.
+/// Refused if there is no stream, or if its records lack the new state of items. If the pipeline has `followed` a
+/// stream before, a missing stream is Transient instead, because an operator may turn the stream on again.
 pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String> {
     let table = present(access).await?;
     match followable(access.options(), &table) {

@@ -1,4 +1,4 @@
-//! Converts a record of a stream into a change: the same key, and the same bytes that a scan of the item would give.
+//! Converts a record of a stream into a change. The change has the same key and body as a scan returns for the item.
 //! Pure.
 //!
 //! A deletion by expiry is a deletion like any other. Old images, which show an item before its change, are ignored.
@@ -15,12 +15,12 @@ use crate::model::{Batch, Micros, Op};
 /// The bytes to reserve for an encoded item.
 const USUAL_BODY: usize = 2 << 10;
 
-/// Appends the change in `record` to `batch`, and marks the record's position. If another program wrote the item into
-/// Teleport's table, only the position is marked. `before` is the position of the record before. Returns the position
-/// of this record.
+/// Appends the change in `record` to `batch`, together with the record's position. If another program wrote the item
+/// into Teleport's table, appends only the position. `before` is the position of the previous record. Returns the
+/// position of this record.
 ///
 /// # Errors
-/// Corrupt if the record is invalid, or if it does not follow the record before.
+/// Corrupt if the record is invalid, or if it does not come after the previous record.
 pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
     let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
     let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;

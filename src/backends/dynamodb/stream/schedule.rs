@@ -4,8 +4,8 @@
 //! throttles them. So after each answer, driftless waits at least for the configured pause before it requests the next
 //! page. For a quiet shard, the pause grows to a second.
 //!
-//! When the service throttles driftless, the shortest pause doubles, which leaves room for other readers. That pause
-//! halves again every minute.
+//! When the service throttles driftless, the minimum pause doubles, which leaves room for other readers. The minimum
+//! then halves every minute, until it is back at the configured pause.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ impl Schedule {
         self.due
     }
 
-    /// Returns when the next request is due if a caller needs a page that is requested at `since` or later. That may be
-    /// sooner than [`Schedule::due`], but still respects the shortest pause and any backoff.
+    /// Like [`Schedule::due`], for a caller that waits for a page requested at `since` or later. May bring the request
+    /// forward to `since`, but still respects the minimum pause and any backoff.
     pub fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| (answered + SOON.max(self.min_pause())).max(since));
         self.due.min(soonest.max(self.not_before))

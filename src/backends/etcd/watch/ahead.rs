@@ -5,12 +5,12 @@
 //! opens more watches, each a thousand revisions further on. When the stream reaches the start of the next watch, it
 //! switches to that watch.
 //!
-//! Invariant: the stream reads one watch at a time, so revisions keep their order. Revisions that two watches deliver
-//! enter the stream once.
+//! Invariant: the stream reads one watch at a time, so revisions keep their order. If two watches deliver the same
+//! revision, the stream takes it only once.
 //!
-//! The stream switches only to a watch that has begun to deliver. A new watch can fail late: if its first revision is
-//! already compacted, the server first confirms the watch, and ends it only then. The stream then keeps its present
-//! watch, and loses only the time that the new one would have saved.
+//! The stream switches only to a watch that has begun to deliver. If the first revision of a new watch is already
+//! compacted, the server first confirms the watch, and cancels it afterwards. In that case the stream keeps its present
+//! watch, and only misses the speed-up.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -34,8 +34,8 @@ pub(in crate::backends::etcd) const WATCHES: u32 = AHEAD as u32 + 2;
 /// How long to wait before opening another read-ahead watch after one has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns the revision at which the next read-ahead watch starts: [`SERVER_BATCH`] revisions after `begins`, where the
-/// previous watch starts. Returns `None` if less than a full batch lies between that revision and `newest`.
+/// Returns the first revision of the next read-ahead watch: `begins` + [`SERVER_BATCH`]. `begins` is the first revision
+/// of the previous watch. Returns `None` if the new watch would start less than a full batch before `newest`.
 fn next(begins: i64, newest: i64) -> Option<i64> {
     Some(begins + SERVER_BATCH).filter(|next| *next + SERVER_BATCH <= newest)
 }
@@ -78,9 +78,9 @@ impl ReadAhead {
         self.making = Some(Box::pin(async move { Ok((start, made.await?)) }));
     }
 
-    /// Waits until a new watch has opened, or until the next watch for a stream at the revision `cursor` begins to
-    /// deliver. The caller must then call [`ReadAhead::take`] in the first case, and [`ReadAhead::take_next_watch`] in
-    /// the second. Cancel-safe.
+    /// Waits for one of two events. If a new watch has opened, the caller must call [`ReadAhead::take`]. If the next
+    /// watch begins to deliver, the caller must call [`ReadAhead::take_next_watch`]. The second event counts only once
+    /// the stream's revision, `cursor`, has reached the start of that watch. Cancel-safe.
     pub(super) async fn ready(&mut self, cursor: i64) -> Ready {
         let Self { links, making, .. } = self;
         let delivering = async {

@@ -1,8 +1,8 @@
 //! Puts the answers of a watch together into whole revisions. Pure.
 //!
-//! A revision is a transaction, and a stream can continue only from its end. An answer holds whole revisions, unless
-//! it is marked as a fragment. The last revision of a fragment continues in the next answer, and is held until it is
-//! whole.
+//! A revision is a transaction, and a stream can resume only between two revisions. An answer holds whole revisions,
+//! unless the answer is marked as a fragment. The last revision of a fragment continues in the next answer, so the
+//! assembler buffers that revision until it is complete.
 //!
 //! An answer without events is a progress notification: it holds the server's revision. If the server sends these in
 //! order with events, the stream can resume from that revision. Otherwise a notification is only a keepalive.

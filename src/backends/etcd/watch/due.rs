@@ -1,8 +1,8 @@
 //! Decides which leases to read again, and when. Pure: the caller passes the times.
 //!
-//! A keep-alive makes no event, so each lease is read again when half of its remaining time is gone. That leaves time
-//! if many leases are due at once, or if the destination is slow. When only a third is left, the lease is overdue, and
-//! driftless reports it.
+//! etcd sends no event when a lease is renewed. So driftless reads each lease again when half of its remaining time is
+//! gone. The other half is a margin, in case many leases are due at once or the destination is slow. If a lease is
+//! still unread when only a third is left, driftless reports it as overdue.
 //!
 //! A new leader restarts an expired lease if its keys were not deleted yet. So an expired lease is read once more:
 //! after a while, or at once after an election.
@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::backends::etcd::lease::LeaseEnd;
 use crate::model::Micros;
 
-/// LIMIT: leases that are tracked, some 150 bytes each. As many further leases can wait in a queue, by id only. Waiting
-/// leases count as overdue.
+/// LIMIT: leases that are tracked, some 150 bytes each. A queue holds the ids of further leases, up to the same number.
+/// Queued leases count as overdue.
 const MAX_TRACKED: usize = 200_000;
 /// LIMIT: no lease is read more often than this, however short it is.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -149,7 +149,7 @@ fn instant(ends: LeaseEnd) -> Option<Micros> {
     }
 }
 
-/// Returns when to read a lease again, and when that is overdue.
+/// Returns two times: when the lease is due to be read again, and when it becomes overdue.
 fn plan(ends: LeaseEnd, now: Instant, wall: Micros) -> (Instant, Instant) {
     let left = match ends {
         LeaseEnd::At(at, _) => Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0)),

@@ -3,8 +3,8 @@
 //!
 //! A mark is a position from which a tail can resume. Invariant: the task sets a mark only after a whole revision, a
 //! reliable progress notification, or a row of a renewed lease. The task begins a batch only when it has something to
-//! deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the task, and that
-//! time does not count as silence of the watch.
+//! deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the task. Time
+//! spent blocked does not count towards the watch's timeouts.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -42,7 +42,8 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
 /// LIMIT: how long a slow consumer may block the watch. After that, the task reopens the watch, or fails if the stream
-/// is too far behind. The backlog must stay small, because an etcd member accepts no writes while it reads one.
+/// is too far behind. The watch's backlog must stay small, because an etcd member accepts no writes while it reads a
+/// backlog.
 const STALLED: Duration = Duration::from_secs(60);
 /// etcd's codes for the two event types.
 const PUT: i32 = 0;
@@ -429,9 +430,9 @@ impl Follower {
         self.wait_for_consumer(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
     }
 
-    /// Waits for the consumer. That time does not count as silence of the watch. The task reads no leases meanwhile, so
-    /// a key that the source keeps alive may expire in the copy. After such a pause, requests for the source's head
-    /// wait until the task has read the leases.
+    /// Waits for the consumer. The wait does not count towards the watch's timeouts. The task reads no leases
+    /// meanwhile, so a key may expire at the destination although its lease was renewed at the source. If leases become
+    /// overdue, requests for the source's head wait until the task has read those leases.
     async fn wait_for_consumer<T>(&mut self, wait: impl Future<Output = T>) -> T {
         let (since, mut wait) = (Instant::now(), pin!(wait));
         let done = loop {

@@ -1,8 +1,8 @@
 //! Distinguishes an idle watch from a dead one. Pure: the caller passes the times.
 //!
 //! etcd sends nothing on an idle watch for ten minutes. So the task requests a progress notification every few seconds.
-//! Whenever driftless reads the cluster's newest revision, it also reports that revision here: the watch must reach it.
-//! If a watch does not respond, or does not reach such a revision, the task opens another watch at another peer.
+//! Whenever driftless reads the cluster's newest revision, that revision becomes the watch's target. If a watch does
+//! not respond, or does not reach its target, the task opens a new watch at another peer.
 
 use tokio::time::Instant;
 

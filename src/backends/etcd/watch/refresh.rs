@@ -29,8 +29,8 @@ const KEYS_PER_JOB: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// Pause before the next read if the cluster did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// LIMIT: how many keys driftless remembers of those that the stream delivers during one read. It needs them to drop
-/// outdated rows from the result. If the stream delivers more keys, driftless repeats the read.
+/// LIMIT: keys in `Refresh::touched`. While a read runs, driftless remembers each key that the stream delivers, to drop
+/// outdated rows from the read's result. If the stream delivers more keys than this, driftless repeats the read.
 const TOUCHED_MAX: usize = 100_000;
 
 /// A queued read: the keys whose rows are still to be read.
@@ -65,7 +65,7 @@ pub(super) struct Rows {
     pub(super) ends: HashMap<i64, LeaseEnd>,
 }
 
-/// What is left to read after a long pause of the consumer, during which leases became overdue.
+/// The steps of catching up on leases that became overdue while a slow consumer blocked the task.
 enum Missed {
     /// First step: poll the leases that were overdue at this time.
     Leases(Instant),
@@ -120,8 +120,8 @@ impl Refresh {
     }
 
     /// Returns whether any lease is overdue. If so, [`Refresh::is_settled`] is false until that lease is read again.
-    /// Call it while a slow consumer blocks the task. The keys of an overdue lease may have expired in the copy,
-    /// although the source keeps them alive.
+    /// Call this while a slow consumer blocks the task. The keys of an overdue lease may have expired at the
+    /// destination, although they still exist at the source.
     pub(super) fn miss(&mut self, now: Instant) -> bool {
         let late = self.due.late(now) > 0;
         if late {
@@ -285,7 +285,7 @@ impl Refresh {
         Ok(())
     }
 
-    /// Removes the keys that were read from the oldest job, and drops the job if it is finished.
+    /// Advances the oldest job past the keys that were just read. Drops the job if it is finished.
     fn advance(&mut self, left: Remainder) {
         let ended = match (self.jobs.front_mut(), left) {
             (Some(Job::Walk(from, _)), Remainder::From(next)) => {
@@ -305,8 +305,8 @@ impl Refresh {
     }
 }
 
-/// Returns whether a row is the newest of its key at the stream's position, `cursor`. `touched`: what the stream
-/// delivered since the read began.
+/// Returns whether `row` is the current version of its key at the stream's revision, `cursor`. `touched`: the keys that
+/// the stream has delivered since the read began, with their revisions.
 fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> bool {
     row.mod_revision <= cursor && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
 }

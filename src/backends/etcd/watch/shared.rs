@@ -70,8 +70,9 @@ impl Shared {
         self.target.subscribe()
     }
 
-    /// Waits until the running tail has read all pending leases. Leases are pending when the tail starts, and when they
-    /// became overdue while a slow consumer blocked it. Returns at once if there is no tail.
+    /// Waits until the running tail has read all pending leases. At the start of a tail, all leases are pending. Later,
+    /// a lease is pending if it became overdue while a slow consumer blocked the tail. Returns at once if there is no
+    /// tail.
     pub(crate) async fn settled(&self) {
         let mut reading = self.reading.subscribe();
         // `self` holds the sender, so this does not fail.

@@ -17,8 +17,8 @@ pub async fn source(options: &Options) -> Vec<Finding> {
     finish_findings(findings, ended, Endpoint::feed(options))
 }
 
-/// Appends the error that ended the check, if any. Replaces `<role>` in the suggested fixes by the role's name, because
-/// the operator runs them as another role.
+/// Appends the error that ended the check, if any. In the suggested fixes, replaces `<role>` by the name of driftless'
+/// role, because the operator runs the fixes under another role.
 fn finish_findings(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Result<Endpoint>) -> Vec<Finding> {
     findings.extend(ended.err().map(|error| Finding::of_error(&error)));
     if let Ok(endpoint) = endpoint {

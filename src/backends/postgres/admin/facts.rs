@@ -13,8 +13,8 @@ use crate::error::Result;
 const CLOCK_AND_ENCODING: &str =
     "select extract(epoch from pg_catalog.clock_timestamp())::float8, pg_catalog.getdatabaseencoding()::text";
 
-/// Finds objects of the given tables and their schemas that driftless does not copy. Skips objects that belong to
-/// extensions, and objects that partitions inherit.
+/// Finds objects that driftless does not copy, such as the triggers of the given tables and the views in their schemas.
+/// Skips views and functions that belong to extensions. Does not look into the partitions of a table.
 const OBJECTS: &str = "
 with tab as (
     select c.oid, c.relkind, n.nspname || '.' || c.relname as name

@@ -61,8 +61,7 @@ pub(super) fn column(rows: &[TextRow], at: usize) -> Option<&str> {
     rows.first()?.get(at)?.as_deref()
 }
 
-/// Returns the positions at which the server branched off each ancestor of `timeline`, oldest first. Timeline 1 has
-/// none.
+/// Returns the timeline switches that led to `timeline`, oldest first. Timeline 1 has none.
 pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<Fork>> {
     if timeline <= 1 {
         return Ok(Vec::new());
@@ -127,9 +126,9 @@ impl HeadTracker {
     }
 }
 
-/// Returns the end of the last record. `next` is the position where the next record begins, and `offset` its offset in
-/// the log file. If a page header is right before `next`, the last record ends before that header. The header has 40
-/// bytes in the first page of a file, 24 in others.
+/// Returns where the last WAL record ends. `next` is where the next record begins, and `offset` is the offset of `next`
+/// in its WAL file. The result is `next`, unless a page header lies between the two records. That header has 40 bytes
+/// in the first page of a file, and 24 in other pages.
 fn before_header(next: Lsn, offset: i32) -> Lsn {
     match offset {
         40 => Lsn(next.0 - 40),

@@ -4,8 +4,8 @@
 //! position after the pin, and the slot has confirmed nothing beyond the pin. If another program alters the publication
 //! meanwhile, driftless takes the pin again.
 //!
-//! A commit is in the log before other sessions can see it. With a synchronous standby, this delay can be long. So
-//! [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
+//! A commit reaches the log first, and becomes visible to other sessions later. With a synchronous standby, this delay
+//! can be long. So [`pin`] reads the position, waits for the end of all open transactions, and only then returns.
 
 use std::time::{Duration, Instant};
 
@@ -144,7 +144,7 @@ pub fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endp
     Ok(())
 }
 
-/// Whether a transaction is open that began before the last change of the publication.
+/// Whether any open transaction began before the publication was last changed.
 async fn has_transaction_older_than_publication(client: &Client, publication: &str) -> Result<bool> {
     let sql = "select coalesce(bool_or(pg_catalog.age(altered) between 0 and pg_catalog.age(oldest::xid)), false) \
          from (select p.xmin from pg_catalog.pg_publication p where p.pubname = $1 \
@@ -168,9 +168,9 @@ async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
     client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, WAITING))
 }
 
-/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` cannot replace
-/// this id: it counts only transactions that have *ended*, so it can be too low. Returns `None` on a standby, where
-/// replayed changes are visible at once.
+/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` would not do:
+/// `xmax` follows the newest transaction that has *ended*, so open transactions can have higher ids. Returns `None` on
+/// a standby, where replayed changes are visible at once.
 pub async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
     let sql =
         "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";

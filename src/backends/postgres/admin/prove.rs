@@ -4,8 +4,9 @@
 //! in between. If it starts beyond the end of the log, the server silently waits forever. So this module checks both
 //! before a stream is opened.
 //!
-//! A position does not say which timeline it belongs to. If the saved position is after a timeline switch, the slot's
-//! confirmed position must be after that switch too. This proves that the reader has followed the new timeline.
+//! A position does not say which timeline it belongs to. So the saved position counts as lost if a timeline switch lies
+//! between the slot's confirmed position and the saved position. Only a confirmed position after the switch proves that
+//! the stream has followed the new timeline.
 
 use crate::backends::postgres::admin::head::Identity;
 use crate::backends::postgres::admin::history::Fork;

@@ -1,9 +1,10 @@
 //! Manages the publication of a stream, so that it contains exactly the replicated tables.
 //!
 //! If a table without a replica identity is published, its UPDATEs and DELETEs fail at the source. So driftless adds
-//! (and thereby locks) the tables and checks them in one transaction. It rolls back if a table has no replica identity.
-//! [`withdraw_keyless`] removes a table that loses its key later. Invariants: never FOR ALL TABLES or IN SCHEMA, no row
-//! filters, no column lists; changes of partitions are published under their root table's name.
+//! the tables, which locks them, and checks them in the same transaction. It rolls back if a table has no replica
+//! identity. [`withdraw_keyless`] removes a table that loses its key later. Invariants: the publication never uses FOR
+//! ALL TABLES, IN SCHEMA, row filters or column lists. It publishes the changes of a partition under the root table's
+//! name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -251,7 +252,8 @@ pub fn removal_statement(name: &str, tables: &[TableName]) -> String {
 }
 
 /// Removes tables without a key from the publication ([`withdraw_keyless`]), and fails if table `oid` is still
-/// published afterwards. The stream calls this when it receives a change that was made while that table had no key.
+/// published afterwards. The stream calls this when a change shows that table `oid` had no key at the time of the
+/// change.
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
@@ -277,8 +279,9 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
 
 /// Runs the statements `sql` in one transaction. Cancel-safe.
 ///
-/// The statements of one query form an implicit transaction, which the server itself rolls back after an error. With
-/// `begin`, a caller that stops waiting would leave the session in a failed transaction.
+/// The statements of one query form an implicit transaction, which the server itself rolls back after an error. After
+/// an explicit `begin`, the client would have to roll back. A cancelled caller would not, and the session would stay in
+/// a failed transaction.
 async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tokio_postgres::Error> {
     client.batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}")).await
 }

@@ -1,9 +1,9 @@
 //! Inspects, creates and removes the replication slot of a stream.
 //!
-//! This module uses `pg_replication_slots` and CREATE_REPLICATION_SLOT. A slot is permanent, logical and for pgoutput.
-//! Since PostgreSQL 17, standbys get a copy of it. Invariants: a slot is created only through the replication protocol,
-//! without an exported snapshot. A slot of another program is refused, never taken over. If the server must wait for
-//! old transactions before it can create the slot, driftless logs that.
+//! This module uses `pg_replication_slots` and CREATE_REPLICATION_SLOT. The slot is a permanent logical slot with the
+//! plugin pgoutput. Since PostgreSQL 17, standbys get a copy of the slot. Invariants: a slot is created only through
+//! the replication protocol, without an exported snapshot. A slot of another program is refused, never taken over. If
+//! the server must wait for old transactions before it can create the slot, driftless logs that.
 
 use std::time::Duration;
 
@@ -134,13 +134,13 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
 /// busy after that, the engine retries the whole attempt.
 const BUSY_SLOT_POLLS: (u32, Duration) = (10, Duration::from_millis(500));
 
-/// Terminates a reader of the slot that has sent no status for 15 seconds. A running driftless sends one at least every
-/// ten seconds. Has no effect if the role lacks `pg_read_all_stats`, because it then cannot see the reader's state.
+/// Terminates the slot's reader if the reader has sent no status for 15 seconds. A running driftless sends a status at
+/// least every ten seconds. Has no effect if the role lacks `pg_read_all_stats`, and so cannot see the reader's state.
 const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_replication \
      where pid = $1 and state is not null and coalesce(reply_time, backend_start) < pg_catalog.now() - interval '15 seconds'";
 
-/// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state. If
-/// that process is suspended or cut off from the network, terminates its session.
+/// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state.
+/// Terminates the session of that process if it has gone silent (suspended, or cut off from the network).
 pub async fn wait_until_free(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
     for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;

@@ -28,8 +28,9 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
              where i.inhparent = c.oid and kn.nspname ~ '^_timescaledb_'))
     order by 1, 2";
 
-/// Lists the source's data that is not copied. If `everything` is set, also lists tables that cannot be replicated and
-/// sequences that the role may not read. `driftless check` reports those two separately.
+/// Lists the source's data that is not copied. If `everything` is set, the list includes tables that cannot be
+/// replicated, and sequences that the role may not read. `driftless check` has findings of its own for these tables and
+/// sequences.
 pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
     let rows = client.query(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
@@ -139,9 +140,9 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
     Ok(all)
 }
 
-/// Checks that the destination's table `theirs` computes the source's generated column `ours` with the same expression.
-/// It must, because the stream does not carry generated values. If `count` is set, also counts the rows whose value
-/// differs from the result of the source's expression.
+/// Compares a generated column of the source (`ours`) with the same column in the destination's table (`theirs`). Both
+/// need the same expression, because the stream does not carry generated values. If the definitions differ and `count`
+/// is set, also counts the rows whose value is not the result of the source's expression.
 async fn check_generated_column(
     sink: &Client,
     theirs: &Shape,

@@ -1,9 +1,11 @@
 //! Chooses the key that identifies the rows of a table, or says why there is none.
 //!
-//! A usable key is an index that is unique, immediate, valid and not partial. Its columns are plain, all NOT NULL, and
-//! none is generated. If several indexes qualify, the index of the table's replica identity comes first, then the
-//! primary key, then the first unique index by name. A deferrable key is not usable: one statement may swap its values
-//! between rows. If these changes were applied one after the other, the rows would overwrite each other.
+//! A usable key is an index that is unique, valid, not partial and not deferrable. It consists of NOT NULL columns,
+//! none of which is generated or an expression. If several indexes qualify, driftless prefers the table's replica
+//! identity, then the primary key, then the first unique index by name.
+//!
+//! A deferrable key is not usable because one statement may swap the keys of two rows. If the sink applied these two
+//! changes one after the other, one row would overwrite the other.
 
 use super::super::name::quoted;
 use super::super::shape::{Column, Identity, Shape};

@@ -56,8 +56,8 @@ pub enum Need {
     Scan,
     /// The caller reads the rows and follows their changes. The server must log the key of every change.
     Tail,
-    /// The caller writes rows at a destination, and identifies them by the key of the source's table. So no table is
-    /// refused. If a table has no usable key of its own, its `Shape::key` is empty.
+    /// The caller writes rows at a destination, and needs only the columns: the key comes from the source's table. So
+    /// no table is refused. If a table has no usable key, its `Shape::key` is empty.
     Columns,
 }
 
@@ -153,8 +153,8 @@ pub async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
     .await
 }
 
-/// Reads the definition of Teleport's table, which has the object id `oid`. Its bodies are always binary: if a server
-/// streams text, [`kvrow::Kv::to_binary`] converts that text.
+/// Reads the definition of Teleport's table, which has the object id `oid`. The definition always says that rows are in
+/// binary form. If a server streams rows as text, [`kvrow::Kv::to_binary`] converts them.
 async fn teleport(client: &Client, oid: u32, need: Need) -> Result<Found> {
     let mut found = read::tables(client, &[oid], need).await?;
     for shape in &mut found.tables {
@@ -207,7 +207,7 @@ pub fn binary_is_portable(tables: &[Shape]) -> bool {
     tables.iter().all(|shape| shape.portable)
 }
 
-/// Sets the form of a table's bodies: binary or text. In binary bodies, a column without a binary form is still text.
+/// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
 pub fn set_form(shape: &mut Shape, binary: bool) {
     shape.binary = binary;
     shape.columns.iter_mut().for_each(|column| column.binary = binary && column.sendable);

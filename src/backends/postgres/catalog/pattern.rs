@@ -1,7 +1,7 @@
 //! Parses and applies the patterns of `tables:` in the configuration: `schema.table`, where each part may contain `*`
 //! and `?`.
 //!
-//! A pattern that begins with `!` excludes the tables that it matches, wherever it is in the list.
+//! A pattern that begins with `!` excludes the tables that it matches. The order of the patterns does not matter.
 //!
 //! Identifiers are compared as they are in the catalog, without folding to lower case. Either part may be quoted, for
 //! names that contain a dot.

@@ -109,8 +109,8 @@ impl Types {
         Ok(Self(types))
     }
 
-    /// Returns the object id and the description of the type `oid`; for a domain, those of its base type. The
-    /// description is `None` if the type was not read.
+    /// Returns the object id and the description of the type `oid`. If `oid` is a domain, returns its base type
+    /// instead. The description is `None` if [`Types::read`] has not read the type.
     pub fn base(&self, mut oid: u32) -> (u32, Option<&Type>) {
         for _ in 0..MAX_DEPTH {
             match self.0.get(&oid) {
@@ -121,8 +121,8 @@ impl Types {
         (oid, None)
     }
 
-    /// Whether another server can read the binary form of the type `oid`. It cannot if that form holds object ids,
-    /// unless these are the same on every server.
+    /// Whether another server can read the binary form of the type `oid`. The answer is no if the binary form holds
+    /// object ids that can differ between servers.
     pub fn is_portable(&self, oid: u32) -> bool {
         let (oid, Some(one)) = self.base(oid) else { return false };
         let part = |oid: u32| oid < FIRST_UNSTABLE_OID && self.is_portable(oid);

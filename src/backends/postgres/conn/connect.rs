@@ -1,9 +1,9 @@
 //! Opens an authenticated connection to an endpoint: tries each server, with or without TLS, then logs in.
 //!
-//! Sessions of the driver and replication connections share everything up to the login. As in libpq, driftless tries
-//! the next server if one cannot be reached, is starting up or does not match `target_session_attrs`. If a server
-//! refuses the login, the search ends. After a failed TLS handshake or a refusal by `pg_hba.conf` (28000), driftless
-//! may try again with or without TLS. After a wrong password it never does, because the password could then travel
+//! Driver sessions and replication connections use the same code up to the login. As in libpq, driftless tries the next
+//! server if one cannot be reached, is starting up or does not match `target_session_attrs`. If a server refuses the
+//! login, the search ends. After a failed TLS handshake or a refusal by `pg_hba.conf` (28000), driftless may try again
+//! with or without TLS. It never tries again after a wrong password, because the password could then travel
 //! unencrypted.
 
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl Endpoint {
         Self::of(options, &options.conn_string)
     }
 
-    /// Creates the endpoint of the change feed, which may have its own connection string.
+    /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
     pub fn feed(options: &Options) -> Result<Self> {
         Self::of(options, options.change_feed_conn_string.as_ref().unwrap_or(&options.conn_string))
     }
@@ -254,7 +254,7 @@ fn wrong_kind(target: &Target, role: Role) -> Error {
     ))
 }
 
-/// Combines the errors of several servers. The result is transient only if all of them are.
+/// Combines the errors of several servers. The combined error is transient only if every error is transient.
 fn combine_errors(mut failures: Vec<Error>) -> Error {
     if failures.len() == 1 {
         return failures.remove(0);

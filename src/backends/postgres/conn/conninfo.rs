@@ -1,9 +1,11 @@
 //! Parses a connection string; the environment and the service file supply what it leaves out.
 //!
-//! This follows libpq (PostgreSQL 17, "Connection Strings" and "Environment Variables"), and also accepts pgx's keys,
-//! which Teleport's connection strings use. One default differs: driftless verifies the certificate of a remote server.
-//! The parser is pure: closures give it the environment and the service file. Invariants: every key is known or refused
-//! by name. A key that would make a connection safer is obeyed or refused, never ignored. No error repeats a value.
+//! This follows libpq (PostgreSQL 17, "Connection Strings" and "Environment Variables"). It also accepts the keys of
+//! pgx, the driver that Teleport uses. Unlike libpq, driftless verifies a remote server's certificate by default. The
+//! parser is pure: closures give it the environment and the service file.
+//!
+//! Invariants: an unknown key causes an error that names the key. A key that would make a connection safer is obeyed or
+//! refused, never ignored. No error message contains a value from the string.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

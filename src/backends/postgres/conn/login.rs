@@ -1,7 +1,7 @@
 //! Logs in to a server, either through the driver or by speaking the wire protocol directly.
 //!
-//! In both cases the login starts on an open stream, which may or may not be encrypted. driftless tells the driver that
-//! the stream is already encrypted, so that the driver takes the channel binding from it.
+//! In both cases the login starts on an open stream, after the TLS handshake if there is one. So the driver does no
+//! handshake of its own. It only takes the channel binding from an encrypted stream.
 
 use std::future::{Ready, ready};
 use std::io;

@@ -1,10 +1,11 @@
 //! Runs commands on an authenticated connection that bypasses the driver, usually in replication mode.
 //!
 //! It speaks PostgreSQL's frontend/backend protocol 3.0, "Simple Query" and "Streaming Replication Protocol". Commands
-//! return rows of text (IDENTIFY_SYSTEM, CREATE_REPLICATION_SLOT, plain SQL). To start replication, the `receiver` in
-//! `stream` takes over the connection and the bytes already read. Invariant: after the server refuses a command, the
-//! connection has been read up to ReadyForQuery and can be reused. After any other error, or a refusal that ends the
-//! session, the connection is useless.
+//! return rows of text (IDENTIFY_SYSTEM, CREATE_REPLICATION_SLOT, plain SQL). To start replication, `stream::receiver`
+//! takes over the connection, together with its read buffer.
+//!
+//! Invariant: if the server refuses a command, driftless reads on to ReadyForQuery, so the connection can be reused.
+//! The connection is useless after any other error, and after a refusal that ends the session.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -10,8 +10,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::error::{Error, Result};
 
-/// LIMIT: bytes in a connection string, far more than any real one has. Prevents parsing a file that was named by
-/// mistake.
+/// LIMIT: bytes in a connection string, far more than any real one has. A longer string probably comes from a
+/// `${file:…}` reference to the wrong file.
 const LENGTH_MAX: usize = 64 << 10;
 
 /// Keys and values in their order in the string. If a key occurs twice, the later value counts.
@@ -111,9 +111,9 @@ fn read_url(rest: &str) -> Result<Pairs> {
 }
 
 /// Whether a URL's user name or password contains an unescaped `/` or `?`. That character ends `authority`
-/// (`user:password@host:port`) too early, so the `@` lands in `tail`, the rest of the URL. But a database name or
-/// parameter may contain `@` too. So the function looks for a second sign: an invalid port in `authority`, or text that
-/// looks like a host after the `@`.
+/// (`user:password@host:port`) too early, so the `@` lands in `tail`, the rest of the URL. An `@` in `tail` is no
+/// proof, because a database name or a parameter may contain one. So `authority` must also have an invalid port, or the
+/// text after the `@` must look like a host.
 fn is_cut_within_password(authority: &str, tail: &str) -> bool {
     let Some((before, after)) = tail.split_once('@').filter(|_| !authority.contains('@')) else { return false };
     let is_port = |one: &str| {

@@ -24,8 +24,8 @@ use crate::tls::{self, Check, Verifier};
 /// The application protocol that PostgreSQL registered. `sslnegotiation=direct` requires it.
 const ALPN: &[u8] = b"postgresql";
 
-/// The TLS configuration of a connection. driftless reads it from files once per connection attempt, so it uses renewed
-/// certificates.
+/// The TLS configuration of a connection. driftless reads the certificate files each time it connects, so a renewed
+/// certificate takes effect without a restart.
 pub struct TlsSetup {
     config: Arc<ClientConfig>,
     is_mode_explicit: bool,

@@ -26,7 +26,7 @@ use crate::backends::postgres::{audit, ddl};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout, Table};
 
-/// Returns the names of the tables that have lost rows or values of the stream: see [`crate::sink::Sink::lost`].
+/// Returns the names of the tables in which copied data is missing: see [`crate::sink::Sink::lost`].
 ///
 /// # Errors
 /// Connection errors.
@@ -146,8 +146,9 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
     (!columns.is_empty()).then(|| Finding::warning(what, advice))
 }
 
-/// Returns an error finding if the table has a unique index besides its key. The partitions of a topic keep changes in
-/// order only per key. So a unique value could reach its new row before it has left the old row.
+/// Returns an error finding if the table has a unique index besides its key. A topic with several partitions keeps
+/// changes in order only per key. Suppose that a unique value moves from row A to row B. The change of B could then
+/// arrive first, and violate the index.
 fn needs_total_order(shape: &Shape) -> Option<Finding> {
     let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
     let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
@@ -355,9 +356,9 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
 /// `None` for any other error. Also returns `None` if the index is the table's key, because the stream cannot continue
 /// without that index.
 ///
-/// driftless removes neither row, because the conflict may be temporary. An interrupted copy read its rows at different
-/// times. If a unique value moved between two rows in the meantime, both rows have the value until the stream brings
-/// the change.
+/// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
+/// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.
+/// The conflict ends when the stream brings the change of row A.
 fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error.as_db_error().filter(|db| excluded.contains(db.code()))?;

@@ -103,7 +103,7 @@ struct LaneRow {
     epoch: i64,
     number: i64,
     open: bool,
-    /// Whether the row names the database session of an owner.
+    /// Whether the row records the database session of a process that has claimed the lane.
     has_session: bool,
 }
 
@@ -201,8 +201,8 @@ fn admit(claim: &Claim, found: Option<&LaneRow>) -> Result<()> {
     crate::ledger::admit(claim, state)
 }
 
-/// Changes the number of lanes. Each new lane starts at the frontier, the checkpoint that all old lanes have reached.
-/// A new lane stays closed until a process claims it. Returns the frontier.
+/// Changes the number of lanes. Each new lane starts at the frontier, the checkpoint that all old lanes have reached. A
+/// new lane has no owner (`open` is false) until it is claimed. Returns the frontier.
 async fn change_lane_count(client: &Client, claim: &Claim, record: &StreamRecord) -> Result<Checkpoint> {
     let broken = |error| translate(&error, format!("change the number of lanes of stream {}", claim.stream));
     let frontier = record.frontier();

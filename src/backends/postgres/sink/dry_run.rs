@@ -27,7 +27,7 @@ const ADVICE: &str = "create what is missing in the destination, or load the sou
 /// refuses.
 ///
 /// # Errors
-/// Errors for which a retry may help, and errors of the dry run's own statements.
+/// Transient errors, and errors of the statements around the creation, such as `begin` and `rollback`.
 pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {

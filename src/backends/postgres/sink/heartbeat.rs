@@ -1,11 +1,12 @@
-//! Sends heartbeats for a lane whose record does not change, because the lane stages a huge transaction or waits for a
-//! slow commit.
+//! Sends heartbeats, which show that a lane's owner is alive while it stages a huge transaction or waits for a slow
+//! commit.
 //!
-//! During that time the lane's row shows no progress, because its next update belongs to the open transaction. So
-//! another session updates a separate heartbeat row. Invariant: heartbeats never block commits or claims, and are never
-//! blocked by them. To ensure that, the epoch is part of the row's key. A claim *adds* a row for the new epoch, and
-//! does not touch the old row. The previous owner may keep updating its own row, but only the row of the lane's current
-//! epoch is read. A commit, staged or not, never touches these rows.
+//! During that time the lane's row shows no progress, because the row is updated in the transaction that is still open.
+//! So a second session updates a separate heartbeat row.
+//!
+//! Invariant: heartbeats never block commits or claims, and are never blocked by them. Commits, staged or not, never
+//! touch heartbeat rows. Each epoch has its own row, so a claim *adds* a row and need not update the previous owner's.
+//! The previous owner may keep updating its row, but readers use only the row of the lane's current epoch.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::backends::postgres::writer::destination::Destination;
 use crate::error::Result;
 use crate::model::StreamId;
 
-/// LIMIT: timeout for sending a heartbeat. A later heartbeat would be useless.
+/// LIMIT: timeout for sending a heartbeat. A heartbeat that takes longer is useless.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const SESSION: Session =
     Session { statement: Some(TIMEOUT), lock: Some(TIMEOUT), idle_in_transaction: Some(TIMEOUT), read_only: false };

@@ -17,9 +17,9 @@ use crate::backends::postgres::writer::session::{get, unsigned};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 
-/// Creates the schema `driftless` and its tables, where they are missing. `create schema if not exists` would fail for
-/// a role that may not create schemas, even if an administrator has created this one. Every commit updates rows of
-/// `lane` and `position`, so these tables have a low `fillfactor`.
+/// Creates the schema `driftless` and its tables, unless they exist. Avoids `create schema if not exists`, which fails
+/// for a role that may not create schemas, even if the schema exists. Every commit updates rows of `lane` and
+/// `position`, so these tables have a low `fillfactor`.
 pub const CREATE: &str = "\
     do $make$ begin if to_regnamespace('driftless') is null then create schema driftless; end if; end $make$; \
     create table if not exists driftless.stream (name text primary key, format int not null, owner text not null, \
@@ -59,9 +59,9 @@ pub async fn is_complete(client: &Client) -> Result<bool> {
     Ok(present(client).await? == (true, true))
 }
 
-/// Finds a running stream that copies from a given store into this database. The stream is running if a session holds
-/// the lane's lock, and the lane's record was updated in the last minute. The session alone proves nothing: its machine
-/// may have lost the network.
+/// Finds a running stream that copies into this database from the source `$1` (a prefix of partition names). A stream
+/// is running if a session holds the lock of one of its lanes, and that lane's record was updated in the last minute.
+/// The lock alone proves nothing: the machine that opened the session may have lost its network.
 const FEEDER: &str = "\
     select p.stream from driftless.position p join driftless.lane l using (stream, lane) \
     where starts_with(p.partition, $1 || '/') and l.refreshed > now() - interval '1 minute' \
@@ -82,7 +82,7 @@ pub async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
     }
 }
 
-/// Reads the sink's record of a stream, with heartbeats. Returns `None` if there is none.
+/// Reads the sink's record of a stream, including each lane's heartbeat counter. `None` if there is no record.
 ///
 /// # Errors
 /// Config for records of a format that this program does not know; Corrupt for records that contradict themselves.
@@ -109,8 +109,8 @@ pub async fn inspect(client: &Client, stream: &StreamId) -> Result<Option<Stream
     Ok(record)
 }
 
-/// Reads the sink's record of a stream in the caller's transaction, without heartbeats. Returns `None` if there is no
-/// record. Fails for the same reasons as [`inspect`].
+/// Like [`inspect`], but runs in the caller's transaction and does not read the heartbeat counters. The schema
+/// `driftless` and its tables must exist.
 pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRecord>> {
     let broken = |error| translate(&error, format!("read the records of stream {stream}"));
     let name = stream.as_str();

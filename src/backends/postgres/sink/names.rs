@@ -1,7 +1,9 @@
-//! Finds free names for the indexes of a new table, if the destination uses the source's names for something else.
+//! Chooses other names for the indexes of a new table, if their names are already taken in the destination.
 //!
-//! All indexes and tables of a schema share one namespace, and a renamed table keeps the names of its indexes. So after
-//! two tables have swapped names at the source, `t_pkey` belongs to `t_old` there, but still to `t` in the destination.
+//! All indexes and tables of a schema share one namespace, and a renamed table keeps the names of its indexes. Example:
+//! the source renames `t` to `t_old`, which keeps the index `t_pkey`. driftless must now create `t_old` in the
+//! destination, where `t_pkey` still belongs to `t`.
+//!
 //! Invariant: the new names are the same in every run, so that the next run finds the indexes of an interrupted run.
 
 use std::sync::Arc;

@@ -1,10 +1,11 @@
 //! Records which stream owns a Teleport backend.
 //!
-//! If two streams wrote to one table `kv`, older values would overwrite newer ones. So each claim records the table's
-//! owner in its own transaction. The record is a row of `driftless.position` under the stream name `!held`, which no
-//! stream can have: `partition` holds the table, `position` the owner. Earlier releases wrote no such row. So driftless
-//! does not know which table a stream of an earlier release writes to. While such a stream exists, a new stream is
-//! refused.
+//! If two streams wrote to one table `kv`, older values would overwrite newer ones. So the transaction of each claim
+//! also records which stream owns the table. The record is a row of `driftless.position`: `stream` is `!held` (not a
+//! valid stream name), `partition` is the table, and `position` is the owning stream.
+//!
+//! Earlier releases wrote no such row, so driftless cannot tell which table their streams write to. While such a stream
+//! exists, driftless refuses a new stream.
 
 use tokio_postgres::error::SqlState;
 
@@ -25,9 +26,9 @@ const NEIGHBOUR: &str = "\
     select s.name from driftless.stream s left join driftless.position p on p.stream = '!held' and p.position = s.name \
     where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1)";
 
-/// Makes the claim's stream the owner of its table `kv`, in the claim's transaction. Returns false if another claim
-/// keeps the lock for too long. `has_record`: the stream already has a record. A new stream fails if another stream
-/// writes to the table, unless [`Claim::foreign`] is set.
+/// Records that the claimed stream owns the table `kv`. Runs in the claim's transaction. Returns false if the wait for
+/// the lock times out. If the stream is new (`has_record` is false) and another stream writes to the table, the call
+/// fails, unless [`Claim::foreign`] is set.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.
@@ -47,8 +48,8 @@ pub async fn take_table(session: &Session, claim: &Claim, has_record: bool) -> R
     Ok(true)
 }
 
-/// Fails if another stream already writes to the table `kv`. Streams that apply partitions of the same topic do not
-/// count. Schema `driftless` and its tables must exist.
+/// Fails if another stream already writes to the table `kv`. Sibling streams, which read different partitions of one
+/// topic, may share the table. Schema `driftless` and its tables must exist.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.

@@ -12,11 +12,11 @@ use crate::model::{Layout, Position, StreamMark};
 
 /// The version of Teleport's schema that driftless knows.
 const VERSION: i32 = 2;
-/// Takes the lock that also guards the creation of driftless' own records.
+/// Takes the lock for creating Teleport's tables. The same lock guards the creation of driftless' own tables.
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
-/// Records that the table `kv` was replaced and its items are gone, in the checkpoint of every lane that writes
-/// Teleport's items. This also marks lanes whose `kv` is in another schema, which only costs them a needless resync.
+/// Adds a mark to the checkpoint of every lane in the Teleport layout. The mark says that the table `kv` was replaced
+/// and its items are gone. Lanes that write to a `kv` in another schema get the mark too, and do a needless resync.
 const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
     select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
     on conflict do nothing";

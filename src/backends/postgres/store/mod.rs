@@ -49,8 +49,8 @@ use run::Run;
 use sessions::{Lease, Sessions};
 use tables::missing;
 
-/// LIMIT: sessions of a store: one for each open statement, and two for everything else. Each [`Run`] has another
-/// session of its own.
+/// LIMIT: sessions in a store's pool: one for each open COPY statement, and two for everything else. Each [`Run`] opens
+/// one more session, outside the pool.
 const SESSIONS: usize = MAX_READERS + 2;
 /// LIMIT: pages (8 KiB each) to sample for each range. The sampled keys say where to cut a table into ranges; a few
 /// hundred rows are precise enough.
@@ -109,8 +109,8 @@ impl PgStore {
     }
 
     /// Creates a store that reads a sink's copies of the source's tables, which it finds by name. The source's catalog
-    /// determines each table's key, and whether rows are encoded as text or binary. If the sink lacks a table, the
-    /// store reads it as soon as it exists.
+    /// determines each table's key, and whether rows are encoded as text or binary. A table that the sink lacks is
+    /// skipped until it has been created.
     pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
         Self::new(endpoint, View::RawSink { source: source.clone(), scope })
     }
@@ -150,8 +150,8 @@ impl PgStore {
         matches!(self.view, View::TeleportSink | View::Source(Scope::Teleport, _))
     }
 
-    /// Reads the tables from the catalog, and returns how to read each. Keeps the plan of each table that did not
-    /// change.
+    /// Reads the table definitions from the catalog, and returns a [`Plan`] for reading each table. Reuses the cached
+    /// plan if a table's definition is unchanged.
     async fn load(&self) -> Result<Vec<Arc<Plan>>> {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
@@ -372,7 +372,8 @@ impl PgStore {
     /// Waits until every transaction that is now open has ended.
     ///
     /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
-    /// transactions. A snapshot would not do: it omits those that are newer than the last *ended* transaction.
+    /// transactions. A snapshot's list of open transactions is incomplete: it omits every transaction that is newer
+    /// than the newest *ended* one.
     async fn wait_for_open_transactions(&self) -> Result<()> {
         // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
         const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));

@@ -1,10 +1,10 @@
 //! Decides in which order a table is scanned, and encodes the cursor that says how far a scan has come.
 //!
-//! The engine compares cursors as bytes. So cursors must grow bytewise from row to row. For some types (`bytea`,
-//! `uuid`, text of collation `C`), the binary form already grows in the order of PostgreSQL's index. For numbers and
-//! instants, the sign bit must be flipped first. All other types are scanned in the byte order of their text form. No
-//! index serves that order, so the server sorts. A cursor holds only the columns of the key, one after the other. Each
-//! column can be turned back into an SQL literal.
+//! A cursor is the key columns of a row, one after the other. Each column can be turned back into an SQL literal. The
+//! engine compares cursors as bytes, so a scan must return its rows in the byte order of their cursors:
+//! - For `bytea`, `uuid` and text of collation `C`, the binary form already sorts like PostgreSQL's index.
+//! - For numbers and instants, the binary form sorts like the index once its sign bit is flipped.
+//! - Other types are scanned in the byte order of their text form. No index has that order, so the server sorts.
 //!
 //! In a key of several columns, a value of variable length ends with `00 01`, and each zero byte in it is followed by
 //! `FF`. So no value is the prefix of another. The last column is stored unchanged.
@@ -39,7 +39,7 @@ struct Part {
     form: Form,
     /// The expression that SQL sorts by.
     expression: String,
-    /// Whether the scan selects the column a second time, because the cursor needs another encoding than the row.
+    /// Whether the scan selects the column a second time, because the cursor and the body encode it differently.
     extra: bool,
 }
 
@@ -108,7 +108,7 @@ impl Order {
         expressions.join(", ")
     }
 
-    /// Returns the expressions that a scan selects after the columns of the body, for the cursor.
+    /// Returns the extra expressions that a scan needs for the cursor. The scan selects them after the body's columns.
     pub fn extras(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter(|part| part.extra).map(|part| part.expression.as_str())
     }
@@ -121,8 +121,8 @@ impl Order {
         Ok(format!("({}) {operator} ({})", self.by(), self.literals(cursor)?.join(", ")))
     }
 
-    /// Appends the cursor of a row to `out`. `field` returns the row's fields: the `columns` columns of the body, then
-    /// those of [`Order::extras`].
+    /// Appends the cursor of a row to `out`. `field(i)` returns field `i` of the row. The body's fields come first, and
+    /// `columns` is their number. The fields of [`Order::extras`] follow.
     ///
     /// # Errors
     /// Corrupt if a column of the key is null, missing, or of the wrong length.

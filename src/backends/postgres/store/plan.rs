@@ -20,7 +20,7 @@ use super::range::Bounds;
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
 const FIRST_PAGE: usize = 256;
-/// LIMIT: rows of a page. Without this limit, a page of very short rows could have too many of them.
+/// LIMIT: rows of a page. Pages are sized in bytes, so this limit matters only for very short rows.
 const PAGE: usize = 50_000;
 
 /// Says how to read one table: with which statements, and in which order.
@@ -29,7 +29,7 @@ pub struct Plan {
     pub table: Arc<Table>,
     pub shape: Shape,
     pub order: Order,
-    /// The columns of the body as a select list, in the body's form.
+    /// The SQL select list for a row's body. It gives each column as text or binary, as the body needs it.
     columns: String,
     from: String,
     /// Mean length of a row in a batch, in bytes; 0 if it is not known yet.
@@ -91,9 +91,9 @@ impl Plan {
         }
     }
 
-    /// Whether this plan reads all columns of `table`, a definition that may come from another store. If not, the
-    /// caller reloads the plan. A repeated call with the same `table` always returns true, so that the caller reloads
-    /// only once.
+    /// Whether this plan reads all columns that `table` has. `table` may come from another store. If the answer is
+    /// false, the caller reloads the plan. A second call with the same `table` always returns true, to prevent repeated
+    /// reloads.
     pub fn serves(&self, table: &Arc<Table>) -> Result<bool> {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
@@ -165,10 +165,12 @@ impl Plan {
         )
     }
 
-    /// Returns the statement that reads the rows of given keys, with the types of its parameters: one array for each
-    /// column of the key. `in_order`: rows come in the order of the keys, each followed by its key's number, counted
-    /// from one. The columns are converted after the sort, row by row. So no long values are fetched for rows that the
-    /// caller will not read.
+    /// Returns the statement that looks up rows by their keys, and the types of its parameters (one array per key
+    /// column).
+    ///
+    /// With `in_order`, rows come in the order of the given keys, and an extra last column holds the key's index,
+    /// counted from one. The server then converts the columns only after sorting, row by row. So if the caller stops
+    /// early, the server does not fetch the long values of the remaining rows.
     pub fn get(&self, in_order: bool) -> (String, Vec<Type>) {
         let (mut parameters, mut names, mut conditions, mut types) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, column) in self.key_columns().enumerate() {
@@ -264,8 +266,8 @@ pub fn field(row: &Row, column: usize) -> Option<&[u8]> {
     row.try_get::<_, Option<RawValue<'_>>>(column).ok().flatten().map(|value| value.0)
 }
 
-/// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
-/// an unknown type on the same session, and that lookup would deadlock behind the unread rows.
+/// Returns the SQL that selects a column as text or binary, with a type that the driver knows. For an unknown type, the
+/// driver would query the catalog on the same session. That query would wait behind the unread rows: a deadlock.
 fn select(column: &Column) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),

@@ -1,8 +1,8 @@
 //! Divides tables into ranges, each for one scan, and names the ranges.
 //!
-//! A name is `<table>/<from>..<to>`. The bounds are cursors in hexadecimal: `from` lies outside the range, `to` inside;
-//! an empty bound is open. Cursors depend only on keys, so a name keeps its meaning as long as the types of the key
-//! stay the same.
+//! A name is `<table>/<from>..<to>`. The bounds are cursors in hexadecimal: `from` is exclusive, `to` is inclusive, and
+//! an empty bound means no limit. Cursors depend only on keys, so a name keeps its meaning as long as the types of the
+//! key stay the same.
 
 use crate::error::{Error, Result};
 use crate::store;

@@ -1,13 +1,13 @@
-//! Scans tables that may change, in an order that no index serves.
+//! Scans a live table (one that may change during the scan) if no index has the order that the scan needs.
 //!
-//! A scan follows the order of bytes, and a text index in a collation such as `en_US.UTF-8` has another order. With one
-//! statement per page, the server would read and sort the whole table for every page. So from its second page on, a
-//! scan has a *run*: the remaining keys, without their rows, sorted once and held by the server in an SQL cursor. Each
-//! page then finds its rows by their keys, as they are when the page is requested.
+//! A scan reads keys in byte order, but a text index with a collation such as `en_US.UTF-8` has another order. With one
+//! statement per page, the server would read and sort the whole table for every page. So for the second page, the
+//! server sorts all remaining keys once, without their rows, and keeps them in an SQL cursor. These sorted keys are a
+//! *run*. Each page takes the next keys from the run, and looks up their current rows.
 //!
-//! Invariant: a run belongs to one scan. A run lacks the keys that were added after it began. The source's stream
-//! brings those rows, if the caller has followed the stream since before the run began. So a scan that begins, or
-//! continues from another position, gets its own run.
+//! Invariant: a run belongs to one scan. A run lacks the keys that were added after it began. The stream delivers the
+//! rows of those keys, but only to a caller that was already following it when the run began. So a new scan, or a scan
+//! that continues from another position, never reuses a run.
 //!
 //! The SQL cursor is declared `with hold`: its keys are in memory and files of its session. Between pages it needs no
 //! lock, and no snapshot that would keep the server from removing dead rows.
@@ -32,7 +32,7 @@ const IDLE: &str = "10min";
 /// each row by its key.
 const ROWS: usize = 4096;
 
-/// The sorted keys of a range that come after one position.
+/// The keys of a range that a scan has yet to read, sorted by the server.
 pub struct Run {
     /// The session that has the SQL cursor.
     lease: Lease,

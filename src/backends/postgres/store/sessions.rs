@@ -1,7 +1,8 @@
 //! Keeps a pool of read-only sessions, all with the same view of the data.
 //!
-//! A session that was in use during an error is not reused. If a caller drops an answer before its end, another session
-//! terminates the query. Otherwise the server would finish a large query whose result is no longer needed.
+//! A session that was in use during an error is not reused. If a caller stops reading a query's result early, the pool
+//! terminates the query from another session. Otherwise the server would finish a large query whose result is no longer
+//! needed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

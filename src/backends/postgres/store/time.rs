@@ -1,5 +1,5 @@
-//! Writes PostgreSQL's dates and times as text: days or microseconds since 2000-01-01 in the proleptic Gregorian
-//! calendar, with `infinity` at both ends of the range.
+//! Formats PostgreSQL's dates and times as text. A date or timestamp counts days or microseconds since 2000-01-01, in
+//! the proleptic Gregorian calendar. The lowest and the highest value stand for `-infinity` and `infinity`.
 
 const DAY: i64 = 86_400_000_000;
 

@@ -1,10 +1,11 @@
 //! Turns messages of the output plugin into changes in a batch. It does no I/O and reads no clock.
 //!
-//! A *mark* is a position in a batch from which the stream can resume. Invariants: a mark is set only at the *end* of a
-//! commit record, or at a keepalive between two transactions. Each mark is later than the one before it. The ordinal of
-//! a position is the number of changes after the last mark, also across batches. A transaction that is read again gives
-//! the same changes in the same order. Nothing is allocated per change: bodies are copied once, from the read buffer
-//! into the batch.
+//! A *mark* is a position in a batch from which the stream can resume. Invariants:
+//! - Marks only move forward. A mark is set at the *end* of a commit record, or at a keepalive between transactions.
+//! - A position between two marks is the earlier mark plus an *ordinal*: the number of changes since that mark. The
+//!   count continues across batches.
+//! - A transaction that is read again gives the same changes in the same order.
+//! - Nothing is allocated per change: bodies are copied once, from the read buffer into the batch.
 
 use std::sync::Arc;
 

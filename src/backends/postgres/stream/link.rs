@@ -1,9 +1,9 @@
-//! Connects the receiver with the tail: it carries frames (the server's messages) to the tail, and positions back.
+//! Passes frames (the server's messages) from the receiver task to the tail, and positions in the other direction.
 //!
-//! The receiver fills one buffer while the tail works on another. It hands its buffer over as soon as the tail is idle,
-//! so a lone commit does not wait. Under load it hands over only full buffers, so the cost is per buffer and not per
-//! frame. Buffers are reused. When too many bytes wait for the tail, the receiver stops reading, and the server must
-//! wait. The receiver still answers the server.
+//! The receiver fills one buffer while the tail works on another. If the tail is idle, the receiver hands its buffer
+//! over at once, so a single commit is not delayed. Under load the receiver hands over only full buffers, which is
+//! cheaper than one hand-over per frame. Buffers are reused. If too many bytes are queued for the tail, the receiver
+//! stops reading, and the server must wait. Even then the receiver keeps sending status reports.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -105,12 +105,12 @@ impl Link {
         self.for_tail.notify_one();
     }
 
-    /// Waits until the tail, the source or the watch needs the receiver.
+    /// Waits until the receiver is woken: by the tail, the source, or the watch task (which checks the slot).
     pub(super) async fn receiver_woken(&self) {
         self.for_receiver.notified().await;
     }
 
-    /// Whether the receiver must close the connection, because the tail was dropped or the watch has ended the stream.
+    /// Whether the receiver must close the connection, because the tail was dropped or [`Link::abort`] was called.
     pub(super) fn close_requested(&self) -> bool {
         self.state().close_requested
     }
@@ -131,7 +131,7 @@ impl Link {
         self.state().released
     }
 
-    /// Whether a caller waits for a position that the tail has not reached.
+    /// Whether the tail has yet to reach a position that was passed to [`Link::hurry_to`].
     pub(super) fn is_awaited(&self) -> bool {
         let state = self.state();
         state.awaited > state.reached
@@ -237,7 +237,7 @@ impl Link {
         self.for_aborted.notify_waiters();
     }
 
-    /// Waits until the watch ends the stream; returns the reason.
+    /// Waits until [`Link::abort`] ends the stream. Returns the reason.
     pub(super) async fn aborted(&self) -> Error {
         loop {
             let mut notified = std::pin::pin!(self.for_aborted.notified());

@@ -40,7 +40,7 @@ pub(super) struct Plan {
 /// LIMIT: longest time between two reports, so that `pg_stat_replication` stays useful. If a third of
 /// `wal_sender_timeout` is shorter, the receiver uses that interval instead.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// LIMIT: interval of reports about released positions. Ten a second let the server remove old log soon enough.
+/// LIMIT: how often to report a newly released position. Ten reports a second let the server remove old WAL in time.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// LIMIT: how often to ask for the server's position while a caller waits for it. Each request is one short message.
 const ASK_AWAITED: Duration = Duration::from_millis(20);
@@ -52,8 +52,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this many reads in quick succession, the receiver pauses before each read, until a read brings less than
-/// [`SMALL_READ`]. Under load the server sends each row in a packet of its own, and one read for each would cost more
-/// than all other work.
+/// [`SMALL_READ`]. Under load the server sends each row in a packet of its own, and one read per packet would cost more
+/// than all other work. The pause lets packets accumulate.
 const BURST_READS: u32 = 64;
 /// LIMIT: the pause before a read. It delays a change by no more than this. The runtime's timer cannot pause for less.
 const READ_PAUSE: Duration = Duration::from_millis(1);

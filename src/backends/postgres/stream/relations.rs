@@ -42,7 +42,7 @@ pub(super) trait Definitions: Send + Sync {
     fn withdraw(&self, oid: u32) -> Fut<'_, ()>;
     /// Returns a type's name as `format_type` prints it.
     fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String>;
-    /// Returns the present values of the replicated sequences, and the end of the log just before they were read.
+    /// Reads the current values of the replicated sequences. The `Lsn` is where the log ended just before that read.
     fn sequences(&self) -> Fut<'_, (Lsn, Sequences)>;
     /// Whether the table is replicated. A publication that driftless did not create may have more tables.
     fn is_replicated(&self, schema: &str, name: &str) -> bool;
@@ -172,8 +172,8 @@ async fn current_shape(oid: u32, definitions: &dyn Definitions) -> Result<Option
     definitions.shape(oid).await.or_else(|error| if error.fault() == Fault::Config { Ok(None) } else { Err(error) })
 }
 
-/// Returns a table's schema and name at the sink: those that it had at the source when the stream was opened.
-/// `relation` may have an older name, if it describes changes from before a rename.
+/// Returns the schema and name under which the sink knows a table. The sink uses the names that were valid at the
+/// source when the stream was opened. `relation` may have an older name, if it describes changes from before a rename.
 ///
 /// # Errors
 /// PositionLost if the table was renamed since the stream was opened.

@@ -1,13 +1,15 @@
 //! Replicates the values of sequences, which the stream itself does not carry.
 //!
 //! If a replica's sequence is behind, inserts fail after a failover. So driftless keeps the sink's sequences ahead of
-//! the source's, in two ways. First, an inserted row shows the value that its column drew from the sequence. So the
-//! sink sets its sequence in the row's transaction, even if the source no longer answers. Second, a task reads the
-//! sequences every two seconds, to find values that are in no row. The tail puts new values into the batch right before
-//! the next mark, as rows of the table [`sequence::TABLE`].
+//! the source's. It learns the source's values in two ways:
+//! - An inserted row contains the value that its column drew from the sequence. So the sink can advance its sequence in
+//!   the same transaction as the insert, even if the source no longer answers.
+//! - A task reads the sequences every two seconds, to find values that appear in no row.
 //!
-//! A sequence is set at least [`MIN_STEPS`] steps beyond the known value. PostgreSQL does the same on a standby,
-//! because a server may return that many values without logging them.
+//! The tail adds new values to the batch right before the next mark, as rows of the table [`sequence::TABLE`].
+//!
+//! A sequence is set at least [`MIN_STEPS`] steps beyond the known value. A PostgreSQL standby is ahead in the same
+//! way, because a primary may return that many values without logging them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -25,12 +27,12 @@ use crate::backends::postgres::wire::Lsn;
 
 /// LIMIT: how often the task reads the sequences. Each reading costs the source four short queries.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is this many times what the source's
-/// sequence advanced between the last two readings, but at least [`MIN_STEPS`] steps.
+/// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is the source's advance between the
+/// last two readings, multiplied by this factor, but at least [`MIN_STEPS`] steps.
 const MARGIN_INTERVALS: i64 = 2;
 const MIN_STEPS: i64 = 32;
-/// LIMIT: if a row's value is more than this many steps ahead, it was probably not drawn from the sequence. The next
-/// reading of the sequence decides.
+/// LIMIT: if a row's value is more than this many steps ahead of the sink's sequence, driftless ignores the value. It
+/// probably did not come from the sequence. If it did, the next reading of the sequence finds it.
 const MAX_STEPS: i64 = 1 << 16;
 /// Types of the columns that are examined: `int8`, `int2`, `int4`.
 const INTEGERS: [u32; 3] = [20, 21, 23];

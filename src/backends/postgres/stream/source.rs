@@ -1,8 +1,8 @@
 //! Implements `Source` for PostgreSQL: reads its head, pins a start position, and opens the tail of changes.
 //!
-//! This file combines the others: `catalog` finds the tables. `admin` creates the slot and the publication, and proves
-//! that the stream can start at its position. `receiver` and `tail` read the stream. Invariant: a stream is opened only
-//! after this proof, and after our own last connection has released the slot.
+//! `catalog` finds the tables. `admin` creates the slot and the publication, and checks that the slot can deliver all
+//! changes from the start position. `receiver` and `tail` read the stream. Invariant: a stream is opened only after
+//! this check, and after the previous replication connection of this process has released the slot.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,8 +26,8 @@ use crate::model::{Checkpoint, Layout};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how long to wait until our last connection is closed, which normally takes a second at most. After this wait,
-/// driftless asks the server whether the slot is still in use.
+/// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
+/// After this wait, driftless asks the server whether the slot is still in use.
 const LAST_STREAM: Duration = Duration::from_secs(5);
 /// LIMIT: one change may take a quarter of `memory`, as documented.
 const CHANGE_SHARE: usize = 4;
@@ -188,9 +188,9 @@ impl PostgresSource {
     /// Whether a stream that begins at `start` may use the option `streaming`, with which the server sends transactions
     /// before they commit. `flushed` is the end of the server's log.
     ///
-    /// With `streaming`, the server fails with an internal error on a transaction in which a subtransaction altered a
-    /// table and was rolled back. It can decode such a transaction only after its end. So after this error, `streaming`
-    /// stays off for every stream that begins before the log's end at that time.
+    /// With `streaming`, the server reports an internal error if a subtransaction altered a table and was rolled back.
+    /// The server can decode such a transaction only after its end. So after this error, driftless remembers `flushed`.
+    /// Streams that begin before the remembered position do not use `streaming`.
     fn may_stream(&self, start: Lsn, flushed: Lsn) -> bool {
         let mut until = lock(&self.whole_until);
         if self.watch.link().is_some_and(|last| last.decode_failed()) {

@@ -1,9 +1,9 @@
 //! Keeps the changes of a streamed transaction until it commits, in little memory.
 //!
 //! A few blocks stay in memory. The rest goes to a file in `state_dir` that is created without a name, or is unlinked
-//! at once. So no file remains if the process dies. Records are the server's own messages with the xid of their
-//! subtransaction. If a subtransaction is rolled back, its xid is noted, and its records are skipped when the spool is
-//! read back.
+//! at once. So no file remains if the process dies. The spool stores each message of the server unchanged, with the xid
+//! of its subtransaction. It also remembers the xids of rolled-back subtransactions, and skips their messages when
+//! reading back.
 //!
 //! Invariant: a spool returns exactly the messages that were pushed and not rolled back, in that order. Every method
 //! that waits is cancel-safe.

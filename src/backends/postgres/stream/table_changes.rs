@@ -1,6 +1,6 @@
-//! Finds tables whose changes should be in the stream but are not. Some were created after the stream's pin, or
-//! published by hand. Others left the stream because the table or the publication was dropped, recreated or altered.
-//! The server does not always report that.
+//! Finds tables whose changes should be in the stream but are not. Such a table may have been created after the
+//! stream's pin, or published by hand. Or it may have left the stream, because the table or the publication was
+//! dropped, recreated or altered. The server does not always report these events.
 //!
 //! driftless compares the catalog with the tables of the last pin to decide whether the stream must end. Invariants:
 //! - A new table ends the stream only if the next pin can add it. A pin cannot add a table that another role owns.
@@ -57,7 +57,7 @@ pub(super) struct Differences {
     pub(super) added: Vec<TableName>,
     /// The number of tables for which an operator must act.
     pub(super) blocked: usize,
-    /// What the operator must know, with the statements to run.
+    /// A message for the operator: why the `blocked` tables are not replicated, and which statements to run.
     pub(super) why: String,
     /// Tables that are in the stream and can no longer be replicated.
     pub(super) unreplicable: Vec<Refusal>,
@@ -265,8 +265,8 @@ impl Differences {
         Some(format!("cannot follow PostgreSQL: {what}"))
     }
 
-    /// Postpones the copy of new tables: only reports them, and lets the stream continue. A pin would wait for all open
-    /// transactions, and replication of all tables would pause meanwhile.
+    /// Postpones the copy of new tables: only reports them, and lets the stream continue. Copying them needs a new pin.
+    /// That pin would wait for all open transactions, and replication of all tables would pause meanwhile.
     pub(super) fn postpone(&mut self) {
         let added = std::mem::take(&mut self.added);
         self.blocked += added.len();

@@ -246,7 +246,7 @@ impl PostgresTail {
         self.batch.take().expect("the tail must hold a batch before it returns one")
     }
 
-    /// Processes frames until the tail has to wait for something or returns a batch. Returns the reason.
+    /// Processes frames until the tail must wait for something, or must return its batch. The [`Pause`] says which.
     fn process_frames(&mut self, frames: &[u8]) -> Result<Pause> {
         loop {
             let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())? else {
@@ -363,7 +363,7 @@ impl PostgresTail {
         Ok(Pause::NoFrames)
     }
 
-    /// Processes the current description of a table, then moves past it.
+    /// Processes the next message, which must be a `Relation` (the description of a table), and consumes it.
     async fn describe(&mut self) -> Result<()> {
         let Self { playback, frames, read, relations, definitions, .. } = self;
         let streamed = playback.is_some();

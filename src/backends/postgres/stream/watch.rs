@@ -1,17 +1,17 @@
 //! The task that protects a source and keeps its stream complete: it watches the replication slot and the tables.
 //!
-//! It runs beside the stream, on its own session, from the first pin or tail until the `PostgresSource` is dropped. So
-//! it also works while the sink is away, and while no stream is open.
+//! The task has its own database session, and runs from the first pin or tail until the `PostgresSource` is dropped. So
+//! it also works while the sink does not answer, and while no stream is open.
 //!
 //! - When the server keeps `max_retained` bytes of log for the slot, the task drops the slot, even if the sink still
 //!   needs it. The tail reports the error only after the slot is gone, so that no new stream starts from the old slot.
-//! - That limit is doubled if a journal on the local disk takes the changes and the slot's position still advances. It
-//!   is also doubled if an old open transaction makes the server keep log that driftless has already read. A new slot
-//!   would have to wait for that transaction too.
-//! - Before a server shuts down, it waits until the sink has made all changes durable. So the task then ends the
-//!   stream. Otherwise a sink that is away would keep the source from stopping.
-//! - If a table loses its key, the task takes it out of the publication within seconds. Otherwise the server would keep
-//!   refusing the application's updates of it.
+//! - That limit is doubled in two cases. First, driftless writes the changes to a local journal, and the slot still
+//!   advances. Second, an old open transaction makes the server keep log that driftless has already read. Dropping the
+//!   slot would not help then, because a new slot would have to wait for that transaction too.
+//! - A server does not shut down until the sink has made all changes durable. So a sink that does not answer would
+//!   block the shutdown. To prevent that, the task ends the stream.
+//! - If a table loses its key, the task removes the table from the publication within seconds. Otherwise the server
+//!   would keep refusing the application's updates to that table.
 //!
 //! Invariant: losing the session is never fatal.
 
@@ -47,8 +47,8 @@ const TICK: Duration = Duration::from_millis(500);
 const ROUNDS_PER_TABLE_CHECK: u32 = 3;
 /// LIMIT: the task checks the publication every fourth [`TICK`], so every two seconds. Each check costs two queries.
 const TICKS_PER_PUBLICATION_CHECK: u32 = 4;
-/// LIMIT: how long to wait for open transactions to end, before the stream stops for the pin of a new table. If they
-/// take longer, the stream continues without that table. During this wait the task does not check the slot.
+/// LIMIT: how long the task waits for open transactions to end before it adds a new table to the stream. If they take
+/// longer, the stream continues without that table. During this wait the task does not check the slot.
 const PIN_WAIT: Duration = INTERVAL;
 /// LIMIT: how many times to try to drop the slot, and the pause between two tries. The server refuses while our own
 /// connection uses the slot, normally for less than a second. If the server does not notice that the connection has
@@ -66,8 +66,8 @@ enum Step {
 }
 
 impl Step {
-    /// Decides what to do. Warns each time the slot passes half of the limit, and gives up at the limit. If `doubled`
-    /// is set, it does not give up: the limit is doubled at the moment, and the slot is still below that.
+    /// Decides what to do: warn each time the slot passes half of the limit, and give up at the limit. `doubled`
+    /// prevents giving up. It means that the slot may now hold twice the limit, and has not reached that size.
     fn of(before: Retention, now: Retention, doubled: bool) -> Self {
         match (before, now) {
             (_, Retention::Full) if !doubled => Self::GiveUp,
@@ -84,8 +84,8 @@ struct LastCheck {
 }
 
 impl LastCheck {
-    /// Whether the slot may exceed `limit` while a local journal takes the changes. The slot must hold less than twice
-    /// the limit. If it had reached the limit at the last check, its position must also have advanced since then.
+    /// Whether the slot may exceed `limit`, for a source that is read into a local journal. The slot must hold less
+    /// than twice the limit. A slot that was already at the limit at the last check must also have advanced since.
     fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
         let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
         begins && state.retained.is_none_or(|retained| retained < limit.saturating_mul(2))
@@ -139,9 +139,9 @@ impl Watch {
         self.start();
     }
 
-    /// Records the tables and partitions of a pin, and starts the task. If an earlier stream still runs
-    /// (`is_streaming`), keeps the tables that were recorded for that stream instead. If this pin added tables, the
-    /// next check then finds that the earlier stream lacks them, and ends it.
+    /// Records the tables and partitions of a pin, and starts the task. Exception: while an earlier stream still runs
+    /// (`is_streaming`), the recorded tables stay as they are. So if this pin added tables, the next check finds that
+    /// the earlier stream lacks them, and ends that stream.
     pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
         if !is_streaming || known.0.is_none() {
@@ -403,9 +403,9 @@ impl Shared {
         Ok(diff)
     }
 
-    /// Whether the stream may stop for a new pin. A pin waits for all open transactions. If they do not end soon, the
-    /// stream continues, and the pin is postponed until they have ended. Later transactions do not count, because short
-    /// ones may follow each other forever.
+    /// Whether the stream may stop now, so that a new pin can add a table. A pin waits for all open transactions. If
+    /// they do not end soon, returns false until they have ended. Transactions that begin later are ignored, because a
+    /// busy server may always have one open.
     async fn may_pin(&self, client: &Client) -> Result<bool> {
         let awaited = *lock(&self.awaited);
         match awaited {

@@ -3,8 +3,8 @@
 //! During streaming (`CopyBoth` mode), the server sends `CopyData` (`d`). Its payload begins with `w` (a piece of the
 //! log, here one pgoutput message) or `k` (keepalive). Between these messages, the server may send notices, parameter
 //! changes, an error, or the end of the copy (<https://www.postgresql.org/docs/current/protocol-replication.html>,
-//! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). The driver's
-//! parser fails at `CopyBothResponse`. This parser returns a message that it does not know as [`Frame::Other`].
+//! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). driftless has its
+//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`Frame::Other`].
 
 use super::Lsn;
 use super::read::Reader;
@@ -110,7 +110,8 @@ pub fn status(received: Lsn, durable: Lsn, clock: i64, reply: bool) -> [u8; 39] 
 /// The encoded `CopyDone` message, which ends streaming.
 pub const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
 
-/// The fields of a server's error that may be shown: never detail, where or query, which can hold row values.
+/// The fields of a server's error that are safe to show. The fields Detail, Where and Query are left out, because they
+/// can hold row values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
     /// The five-character error code (SQLSTATE).

@@ -2,7 +2,7 @@
 //!
 //! SQL and messages use the server's text form (`0/16B3748`). Stream positions use a fixed-width form
 //! (`00000000/016B3748`), which sorts bytewise in log order. The position of a commit is the *end* of its record,
-//! because its start can equal the end of the previous commit.
+//! because the record's start can equal the end of the previous commit.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,9 +1,9 @@
 //! Writes a commit's changes to the destination's tables, in an open transaction.
 //!
 //! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
-//! out large (TOASTed) values that did not change. There are four ways to write rows; if a unique constraint refuses
-//! one way, the writer tries the next. The ways differ in cost, and in the conflicts that they avoid. Invariant: all
-//! ways except [`Way::MakeRoom`] have the same result.
+//! out large (TOASTed) values that did not change. There are four ways to write rows ([`Way`]), which differ in cost
+//! and in the conflicts that they avoid. If a write violates a unique constraint, the writer tries the next way.
+//! Invariant: all ways except [`Way::MakeRoom`] have the same result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -223,9 +223,9 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Runs a query over the changes in `input`. Returns each result row with the index of the change that it belongs
-    /// to. For that, the query must select the change's number in `input`, counted from 1, as its first column. `text`
-    /// builds the query; see [`Sender::run`] for `columns` and `keys`.
+    /// Runs the query that `text` builds, over the changes in `input`. The query's first column must be a row number in
+    /// `input`, counted from 1. Returns each result row together with the index of its change in the commit. See
+    /// [`Sender::run`] for `columns` and `keys`.
     pub async fn query_about(
         &mut self,
         input: &Projection<'_>,

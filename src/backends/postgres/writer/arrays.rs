@@ -207,9 +207,9 @@ pub fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
     Ok(())
 }
 
-/// Appends a value to a row of COPY data. `form` is the form of the whole COPY, and `own` is the form that this
-/// column's values must have. `last` is set for the last value of the row. In binary COPY data, only a column of type
-/// text can take a text value.
+/// Appends a value to a row of COPY data. `form` is the format of the whole COPY (text or binary), and `own` is the
+/// format of this column's values. A binary COPY can carry a text value only for a column of type `text`. Set `last`
+/// for the last value of the row.
 ///
 /// # Errors
 /// Corrupt for a value that the stream left out, and for a value that is not in the form `own`.

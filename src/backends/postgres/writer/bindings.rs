@@ -101,7 +101,8 @@ impl Bindings {
         Ok(target)
     }
 
-    /// Decides whether a commit tries COPY into the table itself. Each call counts as one commit.
+    /// Whether a commit may COPY directly into `target`. After a failed COPY, returns false for a number of calls, so
+    /// call it once per commit.
     pub fn may_copy(&mut self, target: &Target) -> bool {
         match self.pauses.get_mut(&target.oid) {
             Some(pause) if pause.left > 0 => {

@@ -1,12 +1,12 @@
 //! Resolves conflicts on a unique or exclusion constraint between an incoming row and an existing row. Only used until
 //! the copy is consistent.
 //!
-//! The source may have had both rows, but at different times. It changes during the first copy, and the stream then
-//! repeats changes that the copy already contains. So driftless asks the source for both rows as they are now.
-//! Invariant: driftless discards only the outdated row, whose values the source no longer has. The stream brings that
-//! row's current state later. If the source has both rows, driftless removes neither and fails, because only the
-//! destination has the constraint. If driftless writes a past state from a journal, there is no source to ask. Then it
-//! removes the destination's row.
+//! Such a conflict arises if a unique value moves to another row at the source during the first copy. The two rows then
+//! show the source at different times. So driftless reads both rows from the source again, and discards the outdated
+//! row: the source no longer has its values. The stream brings that row's current state later. If both rows are
+//! current, only the destination has the constraint, so driftless removes neither and fails. In two cases driftless
+//! removes the existing row even if it is current: in `clone`, which follows no changes, and when it writes a past
+//! state from a journal, where it has no source to ask.
 //!
 //! The server evaluates the constraint, so this also works for partial indexes, expressions and exclusions.
 

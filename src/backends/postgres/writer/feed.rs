@@ -85,9 +85,9 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Encodes the columns `columns` of rows as arrays. Begins with row `from`, and ends when the rows have `limit`
-    /// bytes. Returns the number of rows, and the arrays as the input of a statement and as its parameters. The values
-    /// of the first `keys` columns come from the rows' keys.
+    /// Encodes one chunk of `rows` as arrays, one array per column. The chunk begins at row `from`, and ends once it
+    /// has `limit` bytes. Returns the chunk's number of rows, a [`Feed`] that describes the arrays, and the arrays
+    /// themselves. See [`Sender::run`] for `columns` and `keys`.
     pub fn array_feed<'b>(
         &self,
         binding: &'b Binding,

@@ -1,10 +1,10 @@
 //! Fences a lane's previous owner: terminates its sessions, and registers the new session.
 //!
-//! A session that writes for a lane holds the lane's advisory lock until it ends. Invariant: a session writes nothing
-//! for a lane before it has that lock. It takes the lock only after all other holders are gone. Otherwise a suspended
-//! process would keep its row locks until its connection times out, hours later. The lock is shared, so no session
-//! waits for it; `pg_locks` shows its holders to every role. A process ID is not enough: after a restart, the server
-//! reuses it for other sessions.
+//! A session that writes for a lane holds the lane's advisory lock for its whole life. The lock only identifies the
+//! session: it is a shared lock, so no session waits for it, and `pg_locks` shows its holders to every role. A process
+//! ID alone would not do, because the server reuses IDs after a restart. Invariant: a new session terminates all other
+//! holders, then takes the lock, and only then writes. Otherwise a suspended process would keep its row locks until its
+//! connection times out, hours later.
 //!
 //! If driftless' role may not terminate the old session, both sessions stay open. This can delay commits, but loses no
 //! data: each commit first locks the lane's row under its own epoch. So the new session waits for the commit that the
@@ -24,8 +24,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: pause between two checks whether the session is gone.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Ends the sessions that hold the lane's lock. Also ends the session that the lane's row names, because earlier
-/// releases take no lock. Skips sessions that this role may not end. Ends no session if the lane's epoch is above `$3`.
+/// Ends the sessions that hold the lane's lock. Also ends the session recorded in the lane's row, because earlier
+/// releases of driftless take no lock. Skips sessions that this role may not end. Ends no session if the lane's epoch
+/// is above `$3`.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \

@@ -1,10 +1,11 @@
 //! Keeps several commits of a lane in flight on one session.
 //!
-//! The server processes them in order. A commit lands only if the previous commit has landed, because each commit
-//! checks the commit number in the lane's record. So the next commit can be sent before the last one is answered, which
-//! hides the round trip. Invariant: answers are given in the order of commits. After a failure, no answer to a later
-//! commit counts. If the server refused a commit, that commit and all later ones are tried again one by one. If the
-//! session is lost, all of them report an error, and the caller sends them again.
+//! The server processes the commits in order. A commit lands (is applied) only if the previous commit has landed,
+//! because each commit checks the commit number in the lane's record. So the next commit can be sent before the last
+//! one is answered, which hides the round trip. Invariant: the caller gets the results in the order of the commits.
+//! After a commit fails, the server's answers to later commits are ignored. If the server refused the commit, the lane
+//! retries it and all later commits one by one. If the session is lost, all commits in flight fail, and the caller
+//! sends them again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -81,7 +82,8 @@ pub(super) async fn work(mut lane: Lane, mut jobs: mpsc::UnboundedReceiver<Job>)
     }
 }
 
-/// Sends a commit. `before` is the number of earlier commits in flight; if it is `None`, only queues the commit.
+/// Sends a commit. `before` is the number of earlier commits in flight. If `before` is `None`, sends nothing: the
+/// commit then waits until the earlier commits are answered.
 async fn send(lane: &mut Lane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
     let sent = match before {
         Some(before) => Box::pin(lane.send_pipelined(&commit, before)).await,

@@ -1,8 +1,9 @@
 //! The commit protocol of one lane: which commit lands, and what a failure means.
 //!
-//! Invariants: a commit is one transaction. It first sets the lane's number from `n - 1` to `n` under this epoch. So a
-//! commit that is sent twice changes the data only once. After a lost connection, nothing is sent until the old session
-//! is gone and the record was read back. Staged changes exist only in the open transaction.
+//! Invariants: a commit is one transaction. The transaction first raises the lane's commit number from `n - 1` to `n`,
+//! if the epoch is unchanged. So a commit that is sent twice changes the data only once. After a lost connection, the
+//! lane ends its old session and reads its record again before it sends anything. Staged changes exist only in the open
+//! transaction.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::error::{Error, Fault, Result};
 use crate::ledger::CommitState;
 use crate::model::{Changes, Claim, Commit, LaneRecord, Layout, PartitionId, StreamMark, WalkId};
 
-/// Whether an entry of a checkpoint is the mark which says that the copy has become consistent.
+/// Whether a partition of a checkpoint is the mark `Settled`, which means that the copy has become consistent.
 const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(StreamMark::of(p), Some(StreamMark::Settled(_)));
 /// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
 const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
@@ -301,8 +302,8 @@ impl Lane {
         result
     }
 
-    /// Sends the statements that write `changes` in `way`. Does not wait for the answers. If `whole` is set, sends them
-    /// as the complete transaction of that commit. Otherwise adds them to the open transaction.
+    /// Sends the statements that write `changes`, and does not wait for the answers. If `whole` is a commit, the
+    /// statements form its complete transaction, from BEGIN to COMMIT. Otherwise they join the open transaction.
     async fn send(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<Sent> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
         let to = Arc::clone(&self.destination);
@@ -333,9 +334,9 @@ impl Lane {
         Ok(Sent { pipeline, applied, out_of_sync })
     }
 
-    /// Sends a commit without waiting for the answers to earlier commits; `before` is how many are unanswered. Returns
-    /// `None` if the commit cannot be sent until they are answered. If an earlier commit does not land, this commit
-    /// changes nothing, because the lane's record then expects a lower number.
+    /// Sends a commit without waiting for the answers to earlier commits; `before` is the number of unanswered commits.
+    /// Returns `None` if this commit must wait for those answers. If an earlier commit does not land, this commit
+    /// changes nothing, because its number no longer follows the number in the lane's record.
     ///
     /// # Errors
     /// As [`Lane::commit`]. The transaction that was begun may still be open.

@@ -23,8 +23,8 @@ pub const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
 /// LIMIT: pause between two tries to lock a table. Meanwhile, other sessions can read the table.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// LIMIT: how long a statement runs before driftless asks what blocks it. The log reports a wait after ten seconds. So
-/// this delay plus [`CHECK_TIMEOUT`] must be less than that.
+/// LIMIT: how long a statement runs before driftless asks what blocks it. The answer must be there when the log reports
+/// the wait, so this delay plus [`CHECK_TIMEOUT`] must stay below ten seconds.
 const FIRST_CHECK: Duration = Duration::from_secs(3);
 /// LIMIT: pause before driftless asks again what blocks a statement. Each check opens a connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub fn is_locked(error: &Error) -> bool {
     error.code() == Some(LOCKED)
 }
 
-/// Adds to `error`, a lock timeout, which sessions hold a lock on `table`.
+/// Extends the lock timeout `error` with the names of the sessions that hold a lock on `table`.
 pub async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
     match tokio::time::timeout(CHECK_TIMEOUT, lock_holders(destination, table)).await {
         Ok(Ok(Some(who))) => {

@@ -161,11 +161,11 @@ impl Pipeline {
         first
     }
 
-    /// Returns the value in `answer`, the result of a statement that the caller has awaited itself.
+    /// Unwraps `answer`, the result of a statement that the caller has awaited outside this pipeline.
     ///
     /// # Errors
-    /// If `answer` is an error and an earlier statement has failed too, the earlier failure, because it is the cause.
-    /// Otherwise the error in `answer`.
+    /// Fails if `answer` is an error. If an earlier statement has failed too, returns that earlier failure, because it
+    /// is the cause.
     pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Failure> {
         match answer {
             Ok(value) => Ok(value),

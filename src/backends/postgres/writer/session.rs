@@ -1,8 +1,8 @@
 //! A database session at the destination: its settings, and how it pipelines statements.
 //!
 //! Statements are *started* in order and answered later, so a commit costs one round trip. Invariants: statements reach
-//! the server in the order in which they were started. The first error in that order is the one that is reported,
-//! because all later ones only say that the transaction is aborted.
+//! the server in the order in which they were started. Only the first error is reported, because all later errors only
+//! say that the transaction is aborted.
 //!
 //! The settings keep foreign keys and triggers from firing, and limit how long an abandoned session can hold locks.
 //! They also keep the rows of failing statements out of the server's log. If the role may not change a setting, that is
@@ -24,9 +24,9 @@ use crate::error::{Error, Result};
 
 /// Settings that every role may change.
 ///
-/// Row lookups must use the key's index, even in a table that was just filled and has no statistics yet. A plan is made
-/// only once, because each of our statements has only one sensible plan. JIT is off: the planner gives disabled scans a
-/// high cost, which would always trigger JIT compilation.
+/// Sequential scans are disabled, so that lookups use the key's index even in a new table without statistics. The
+/// server plans each statement only once, because each has only one sensible plan. JIT is off, because the planner
+/// gives a disabled scan a high cost, which would always trigger JIT compilation.
 ///
 /// LIMIT: while the source pauses within a transaction, this session is idle. `idle_in_transaction_session_timeout`
 /// must be longer than such a pause. A new claim of the lane does not wait for this timeout.
@@ -121,9 +121,11 @@ impl Session {
         Ok(Self { client, statements, temporary, refused, logs_parameters, temporaries, schema })
     }
 
-    /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. Only Teleport's
-    /// items do, because they hold private keys. For other tables, COPY would cost too much: it needs one temporary
-    /// table per table, which slows down every commit.
+    /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. That applies only
+    /// to Teleport's items, because they hold private keys. Hiding other rows would slow down every commit, because
+    /// each table would need its own temporary table.
+    ///
+    /// Always false if the role may not create temporary tables.
     pub fn must_hide(&self, shape: &Shape) -> bool {
         self.logs_parameters && self.temporaries && shape.flat_key
     }
@@ -146,8 +148,8 @@ impl Session {
         self.statements.clear();
     }
 
-    /// Returns the name of the temporary table that the statement `made_by` creates. Each different statement gets its
-    /// own table name, because the tables of earlier statements may still exist.
+    /// Returns the name for the temporary table that the statement `made_by` creates. The same statement always gets
+    /// the same name. Another statement gets a new name, because the earlier tables may still exist.
     pub fn temporary(&mut self, made_by: &str) -> String {
         let known = self.temporary.iter().position(|text| text == made_by);
         let index = known.unwrap_or_else(|| {

@@ -1,8 +1,8 @@
 //! Sorts the changes of a commit by table and by what to do with them.
 //!
-//! A commit changes each key at most once, after all clears. So driftless can group the work: first all clears, then
-//! all reads of missing values, all deletes and all puts, each in the order of the keys. Values can be missing because
-//! the stream leaves out large (TOASTed) values that did not change.
+//! A commit changes each key at most once, and only after it has cleared (emptied) any tables. So driftless can group
+//! the work: first all clears, then all reads of missing values, all deletes and all puts, each in the order of the
+//! keys. Values can be missing because the stream leaves out large (TOASTed) values that did not change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ pub struct Group {
     pub clear: bool,
     /// Changes that delete a key.
     pub deletes: Vec<u32>,
-    /// Changes with a whole row whose key may already exist.
+    /// Changes that write a whole row. The row's key may already exist.
     pub puts: Vec<u32>,
     /// Changes that insert a whole row: the source says that its key is new.
     pub fresh: Vec<u32>,
-    /// Updates with missing values that keep the row's key.
+    /// Updates that have missing values, and keep the row's key.
     pub patches: Vec<u32>,
-    /// Updates with missing values that change the row's key.
+    /// Updates that have missing values, and change the row's key.
     pub moved: Vec<u32>,
 }
 

@@ -39,7 +39,8 @@ pub struct Feed<'a> {
 }
 
 impl Feed<'_> {
-    /// Returns the feed as an item of FROM. `numbered` adds the column `ord` to array parameters.
+    /// Returns the SQL that names the feed in a FROM clause. For a feed of arrays, `numbered` adds the row number as
+    /// the column `ord`.
     fn relation(&self, numbered: bool) -> String {
         if let Some(table) = self.temporary {
             return format!("{table} s");
@@ -105,9 +106,9 @@ pub fn delete(table: &str, feed: &Feed<'_>) -> String {
     format!("delete from {table} t using {} where {}", feed.relation(false), feed.join(0..feed.columns.len()))
 }
 
-/// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the others get new
-/// values. The statement's last parameter is the expected number of rows. If the number differs, the statement fails
-/// with a division by zero: only an error can stop the COMMIT that was already sent.
+/// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
+/// hold its new values. The statement's last parameter is the expected number of rows. If the number differs, the
+/// statement forces a division by zero: COMMIT is already sent by then, and only an error can stop it.
 pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
     let sets = list(key..feed.columns.len(), |i| format!("{} = {}", feed.columns[i].name, feed.value(i)));
     let count = if feed.temporary.is_some() { 1 } else { feed.columns.len() + 1 };
@@ -135,8 +136,8 @@ fn select_list(columns: &[(&str, Form)]) -> String {
     })
 }
 
-/// Returns the statement that finds the existing rows with which the feed's rows would violate a constraint. Each
-/// result row has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's
+/// Returns the statement that finds the existing rows that conflict with rows of the feed on a constraint. Each result
+/// row has the number of the feed's row, then `columns` of the existing row. `elements` are the constraint's
 /// expressions, each with its operator. `within` is the constraint's WHERE condition, if it has one.
 pub fn conflicts(
     table: &str,

@@ -150,9 +150,9 @@ impl Target {
             .any(|index| index.len() == columns.len() && columns.iter().all(|c| index.iter().any(|i| i == c)))
     }
 
-    /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each entry continues a sentence
-    /// that begins with the table's name. `filled` lists columns that `shape` lacks, but that get a constant value: see
-    /// [`Binding::backfills`].
+    /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each reason is a sentence
+    /// without its subject, such as `lacks column "a"`. `filled` lists the columns that `shape` lacks and that
+    /// driftless fills with a constant: see [`Binding::backfills`].
     pub fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
@@ -234,8 +234,8 @@ pub struct Binding {
     pub keyed: bool,
     /// Whether an upsert skips existing rows that are already equal.
     pub skip_equal: bool,
-    /// The columns that the source's table has now but `shape` lacks, each with the value that rows of this older shape
-    /// get: see [`widen::backfills`].
+    /// The columns that were added to the source's table after the definition `shape`. Each has the value to write for
+    /// rows that arrive without it: see [`widen::backfills`].
     pub backfills: Vec<(String, String)>,
 }
 
@@ -289,7 +289,7 @@ impl Binding {
         columns.iter().map(|&index| (&*self.column(index).quoted, self.form(index))).collect()
     }
 
-    /// Returns column `index` of the source's table as a column of a statement's input, whose values are in `form`.
+    /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
     pub fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
         let existing = self.column(index);
         FeedColumn { name: &existing.quoted, type_sql: &existing.type_sql, form }

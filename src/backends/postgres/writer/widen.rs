@@ -1,9 +1,9 @@
 //! Adds new columns of the source's tables to the destination's tables.
 //!
-//! PostgreSQL gives all existing rows the same value in a new column. It stores this value once, in the catalog, so the
-//! stream does not contain it. The column's default may have changed since. The destination's existing rows get the
-//! value when driftless adds the column. Rows that arrive later without the new column get the value when they are
-//! written ([`backfills`]).
+//! When a column is added, PostgreSQL gives all existing rows the same value. It stores this value once, in the
+//! catalog, so the stream does not contain it. The column's default cannot stand in for this value, because the default
+//! may have changed since. The destination's existing rows get the value when driftless adds the column. Rows that
+//! arrive later without the new column get the value when they are written ([`backfills`]).
 //!
 //! Invariants: if that value cannot be known, driftless adds nothing. An operator must handle every other difference
 //! between two tables. That includes a column that may only have been renamed.
@@ -120,8 +120,8 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
     )))
 }
 
-/// Lists the columns that were added to the source's table after `before`, and whose values are missing in the
-/// destination's older rows.
+/// Lists the new columns in which the destination's older rows may lack the source's value. A column is new if the
+/// source's definition `shape` has it, and the earlier definition `before` does not.
 pub fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
     let is_unfilled = |column: &&Column| {
         let differs = |existing: &TargetColumn| older(column, shape, Some(before)) != Some(existing.older.as_deref());
@@ -137,8 +137,8 @@ fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
 /// Returns an explanation if the source may have renamed a column. driftless suspects a rename if each of the two
 /// tables has a column that the other lacks.
 ///
-/// `before` is the source's table when it last matched the destination's. An extra column of the destination counts
-/// only if `before` had it too; otherwise the source never had that column.
+/// `before` is the source's definition at the last time that the two tables matched. An extra column of the destination
+/// suggests a rename only if `before` has that column too.
 pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
@@ -193,9 +193,9 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     out
 }
 
-/// Returns the columns that the table's current definition `latest` has and its older definition `shape` lacks. Each
-/// entry is the quoted name, and the SQL value to write for rows that still arrive without the column. Leaves out a
-/// column if the destination's default gives the same value, or if the value cannot be known.
+/// Returns the values to write for rows that still arrive in the old definition `shape`. There is one entry for each
+/// column that the current definition `latest` has added: the quoted name, and an SQL value. Leaves out a column if the
+/// destination lacks it, if its value cannot be known, or if it is NULL and has no default.
 pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
