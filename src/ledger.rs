@@ -38,13 +38,15 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     }
     let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
-        LaneState::Missing if seen_epoch != 0 => Err(Error::fenced(refused("its record was deleted in the meantime"))),
+        LaneState::Missing if seen_epoch != 0 => {
+            Err(Error::fenced(refused("the lane's record was deleted in the meantime")))
+        }
         LaneState::Missing | LaneState::New => Ok(()),
         LaneState::Claimed { epoch, .. } if epoch != seen_epoch => {
-            Err(Error::fenced(refused("another process has claimed it")))
+            Err(Error::fenced(refused("another process has claimed the lane")))
         }
         LaneState::Claimed { number, .. } if claim.seen_commit.is_some_and(|seen_commit| seen_commit != number) => {
-            Err(Error::transient(refused("its owner has committed again")))
+            Err(Error::transient(refused("the lane's owner has committed again")))
         }
         LaneState::Claimed { .. } => Ok(()),
     }
@@ -59,7 +61,7 @@ pub fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot claim stream {}: the stream began as `{layout}`, and is now configured as `{}`; change the \
+        "cannot claim stream {}: the stream began as `{layout}`, but is now configured as `{}`; change the \
          configuration back, or give this pipeline another name or another destination",
         claim.stream, claim.scope.layout
     )))

@@ -144,8 +144,8 @@ impl Server {
             Err(taken) => taken,
         };
         let server = Self::bind(SocketAddr::new(address.ip(), 0)).await?;
-        let instead = server.address().map(|address| address.to_string()).unwrap_or_default();
-        tracing::warn!(%taken, "metrics and status are served at {instead} instead");
+        let fallback = server.address().map(|address| address.to_string()).unwrap_or_default();
+        tracing::warn!(%taken, "metrics and status are served at {fallback} instead");
         Ok(server)
     }
 

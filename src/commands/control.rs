@@ -190,11 +190,15 @@ pub async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<O
     let line = tokio::time::timeout(timeout, exchange)
         .await
         .map_err(|_| Error::transient(format!("cannot {attempt}: no answer within {} s", timeout.as_secs())))??;
-    let line = line.ok_or_else(|| Error::transient(format!("cannot {attempt}: it ended without an answer")))?;
+    let line = line.ok_or_else(|| {
+        Error::transient(format!("cannot {attempt}: the process closed the connection without an answer"))
+    })?;
     match serde_json::from_str(&line) {
         Ok(Answer::Ok(value)) => Ok(Some(value)),
         Ok(Answer::Error(error)) => Err(Error::new(Fault::Rejected, error)),
-        Err(_) => Err(Error::corrupt(format!("cannot {attempt}: it runs another version of driftless; restart it"))),
+        Err(_) => {
+            Err(Error::corrupt(format!("cannot {attempt}: the process runs another version of driftless; restart it")))
+        }
     }
 }
 

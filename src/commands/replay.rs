@@ -169,9 +169,9 @@ fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Res
     if let Some(found) = seek(bound, disk, keys, through)? {
         return Ok(found);
     }
-    let (made, latest) = time_range(disk)?;
-    let (made, latest) = (time(made).unwrap_or_default(), time(latest).unwrap_or_default());
-    Err(Error::config(format!("cannot find {bound}: the journal holds only changes from {made} to {latest}")))
+    let (earliest, latest) = time_range(disk)?;
+    let (earliest, latest) = (time(earliest).unwrap_or_default(), time(latest).unwrap_or_default());
+    Err(Error::config(format!("cannot find {bound}: the journal holds only changes from {earliest} to {latest}")))
 }
 
 #[cfg(test)]

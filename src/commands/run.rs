@@ -371,7 +371,10 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
         };
         if tried.is_multiple_of(LOG_EVERY) {
             let stream = &route.stream;
-            tracing::warn!(%stream, %error, "a side does not answer, or refuses driftless; retrying every few seconds");
+            tracing::warn!(
+                %stream, %error,
+                "the source or the destination does not answer, or refuses driftless; retrying every few seconds"
+            );
         }
         tried = tried.wrapping_add(1);
         tokio::select! {

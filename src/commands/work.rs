@@ -110,11 +110,14 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<b
         }
         if !waits {
             waits = true;
-            let (stream, taken) = (status.get().name, local.lock_advice());
-            tracing::warn!(%stream, "another process of this machine runs a pipeline of this name; standing by; {taken}");
+            let (stream, advice) = (status.get().name, local.lock_advice());
+            tracing::warn!(
+                %stream,
+                "another process of this machine runs a pipeline of this name; standing by; {advice}"
+            );
             status.update(|status| {
                 status.state = State::Standby;
-                status.reason = format!("another process of this machine runs a pipeline of this name; {taken}");
+                status.reason = format!("another process of this machine runs a pipeline of this name; {advice}");
             });
         }
         let mut stop = stop.clone();

@@ -93,7 +93,7 @@ impl LaneReport {
         self.split.increment(1);
         tracing::warn!(
             stream = self.stream, lane = self.lane, %partition, %at,
-            "a source transaction is larger than the destination takes at once; it is written in parts"
+            "a source transaction is larger than the destination accepts in one commit; writing it in parts"
         );
     }
 
@@ -101,11 +101,11 @@ impl LaneReport {
     pub fn refused(&mut self, error: &Error, attempt: u32, pause: Duration) {
         self.retries.increment(1);
         self.is_refused = true;
-        self.status.update(|status| status.refusal = Some(format!("the destination did not take a commit: {error}")));
+        self.status.update(|status| status.refusal = Some(format!("the destination did not accept a commit: {error}")));
         if should_log(attempt) {
             tracing::warn!(
                 stream = self.stream, lane = self.lane, attempt, ?pause, %error,
-                "the destination did not take a commit; retrying"
+                "the destination did not accept a commit; retrying"
             );
         }
     }
@@ -115,7 +115,8 @@ impl LaneReport {
         tracing::warn!(
             stream = self.stream,
             lane = self.lane,
-            "stopping although the destination did not take the last commits; the next start reads their changes again"
+            "stopping although the destination did not accept the last commits; the next start reads their changes \
+             again"
         );
     }
 

@@ -84,8 +84,10 @@ impl Back {
                 }
                 WriteFailure::Broken(error) => {
                     self.dead = true;
-                    Error::config("cannot write to the journal: its disk failed; check it, then restart driftless")
-                        .because(error)
+                    Error::config(
+                        "cannot write to the journal: its disk failed; check the disk, then restart driftless",
+                    )
+                    .because(error)
                 }
             });
         }

@@ -75,7 +75,9 @@ fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
 }
 
 fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
-    let Some(head) = head_of(disk, info.first)? else { return Err(Error::corrupt("its header is incomplete")) };
+    let Some(head) = head_of(disk, info.first)? else {
+        return Err(Error::corrupt("the segment's header is incomplete"));
+    };
     (info.lineage, info.made, info.key) = (head.lineage, head.made, head.key);
     let Some(mut segment) = Segment::open(disk, info.first, None)? else { return Ok(()) };
     while let Found::Frame(frame) = segment.skim(disk)? {

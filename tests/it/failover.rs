@@ -159,7 +159,7 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     until("another program reads the slot", || active() == "t");
     let program = second.start("run", &[]);
     second.until("the status names the program that reads the slot", PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|reason| reason.contains("\"pg_recvlogical\" reads it now"))
+        status["reason"].as_str().is_some_and(|reason| reason.contains("\"pg_recvlogical\" reads the slot now"))
     });
     let found = second.run("check", &[]);
     assert!(found.stdout.contains("pg_terminate_backend") && !found.stdout.contains("drop"), "{}", found.stdout);

@@ -56,7 +56,7 @@ fn bad_input_ends_with_one_sentence_and_creates_no_file() {
     let lacks_a_table = "teleport: {storage: {type: dynamodb, region: us-east-1}}";
     for (cluster, options, expected) in [
         (EKS, "--helm-values none.yaml --to us-west-2", "cannot read none.yaml: there is no such file"),
-        (EKS, "--teleport-config in.yaml --to us-west-2", "name it with `--helm-values`"),
+        (EKS, "--teleport-config in.yaml --to us-west-2", "pass it with `--helm-values`"),
         (EKS, &format!("--helm-values in.yaml --to postgresql://u:{PLANTED}@b/d"), "cannot read `--to`: it must be"),
         (EKS, "--helm-values in.yaml --to in.yaml", "the destination is the source itself"),
         (&format!("teleport: \"{PLANTED}\\q\""), "--teleport-config in.yaml --to /mnt", "line 1: not valid YAML"),

@@ -192,7 +192,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
         start(&mut reader, &f.options).await;
         let error = f.pin().await.unwrap_err();
         assert_eq!(error.fault(), fault, "{error}");
-        assert!(error.to_string().contains("reads it"), "{error}");
+        assert!(error.to_string().contains("reads the slot"), "{error}");
         drop(reader);
         let deadline = Instant::now() + Duration::from_secs(20);
         while f.slot("active") == "t" {

@@ -477,7 +477,7 @@ async fn a_changed_primary_key_stops_the_stream_and_may_be_a_gap() {
         };
         assert_eq!(error.fault(), Fault::Config, "{hint}: {error}");
         let text = error.to_string();
-        assert!(text.contains("its key was changed to (") && text.contains("tenant"), "{text}");
+        assert!(text.contains("the table's key was changed to (") && text.contains("tenant"), "{text}");
 
         // After the operator has acted, the stream starts before the change again. With full identity, logged rows
         // contain any key; otherwise they do not.

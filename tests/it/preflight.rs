@@ -98,7 +98,7 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 12] = [
         "create unlogged table l.t (id int primary key)",
         "is unlogged, so a crash of its server empties it",
     ),
-    ("v", "create table v.t (id int primary key)", "create view v.t as select 1 as id", "it is not a table"),
+    ("v", "create table v.t (id int primary key)", "create view v.t as select 1 as id", "that name is not a table"),
     (
         "d",
         "create table d.t (id int primary key)",

@@ -445,7 +445,12 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
     });
     site.configure(&yaml(&other, "restored"));
     let status = site.run("status", &[]);
-    assert!(status.code == Some(2) && status.stdout.contains("it copies sqlite"), "{}{}", status.stdout, status.stderr);
+    assert!(
+        status.code == Some(2) && status.stdout.contains("that process copies sqlite"),
+        "{}{}",
+        status.stdout,
+        status.stderr
+    );
     assert!(program.stop(PATIENCE).success());
     let now = rfc3339(now_us());
     let refused = site.run("restore", &["--at", &now]);

@@ -135,7 +135,9 @@ fn status_names_the_session_that_blocks_the_destination() {
 #[test]
 fn a_program_started_before_its_source_waits_for_it() {
     let Case { source, way, sink, site, running, _folder } = Case::start("early", "", Weather::Cut);
-    site.wait("the program waits for its source", PATIENCE, || site.log().contains("a side does not answer"));
+    site.wait("the program waits for its source", PATIENCE, || {
+        site.log().contains("the source or the destination does not answer")
+    });
     way.set(Weather::Fair);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
@@ -179,10 +181,10 @@ fn a_stop_while_the_destination_is_down_loses_nothing() {
     way.set(Weather::Cut);
     source.put(&Item { key: "/apps/late".into(), ..items(1)[0].clone() });
     site.until("the status gives the reason", PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|reason| reason.contains("the destination did not take a commit"))
+        status["reason"].as_str().is_some_and(|reason| reason.contains("the destination did not accept a commit"))
     });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
-    assert!(site.log().contains("stopping although the destination did not take the last commits"), "{}", site.log());
+    assert!(site.log().contains("stopping although the destination did not accept the last commits"), "{}", site.log());
     way.set(Weather::Fair);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

@@ -161,7 +161,7 @@ impl<R: Records> ConditionalSink<R> {
         let target = self.records.target();
         if found.target != target.name {
             return Err(Error::config(format!(
-                "cannot {claim}: the stream began with {} {:?}, and is now configured with {:?}; change `{}` back, or \
+                "cannot {claim}: the stream began with {} {:?}, but is now configured with {:?}; change `{}` back, or \
                  give this pipeline another name",
                 target.noun, found.target, target.name, target.key
             )));

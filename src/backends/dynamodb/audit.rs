@@ -92,8 +92,8 @@ impl Events for AuditTable {
             return Ok(());
         }
         Err(Error::config(format!(
-            "cannot read audit events: the table's key is {}, but that of Teleport's audit table is {}; set \
-             `table_name` to the table in `audit_events_uri`",
+            "cannot read audit events: the table's key is {}, but Teleport's audit table has key {}; set `table_name` \
+             to the table in `audit_events_uri`",
             found.key(),
             self.shape.key()
         )))

@@ -94,7 +94,7 @@ async fn check_expiry(access: &Access, found: &mut Vec<Finding>) {
     let what = match expiry(access).await {
         Err(error) => return found.push(Finding::of_error(&error)),
         Ok(Some(attribute)) if attribute == EXPIRES => return,
-        Ok(Some(_)) => format!("items of table {table} expire by another attribute than `{EXPIRES}`"),
+        Ok(Some(_)) => format!("items of table {table} expire by an attribute other than `{EXPIRES}`"),
         Ok(None) => format!("items of table {table} do not expire"),
     };
     found.push(Finding::warning(what, advice));

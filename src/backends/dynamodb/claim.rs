@@ -54,7 +54,7 @@ pub async fn claim(
     }
     let (lane, base) = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.epoch);
-    let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed it")))?;
+    let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed the lane")))?;
     if let Some(StoredStream { own, .. }) = stored {
         // Ignore a failure. Old records do no harm, because their names are never used again.
         let old = if takeover.divides { &own.records[..] } else { &[] };

@@ -111,11 +111,12 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
              source's KMS key; to use a key of yours, run `aws dynamodb update-table --sse-specification`"
         );
     }
-    if let (Some(source), Some(made), None) = (write(source), write(made), access.options().capacity.write) {
+    if let (Some(source_units), Some(units), None) = (write(source), write(made), access.options().capacity.write) {
         tracing::info!(
             table,
-            "creating the table with {made} write units a second, where the source has {source}; driftless writes \
-             in transactions, which take twice as many units; to choose another number, set `write_capacity_units`"
+            "creating the table with {units} write units a second, where the source has {source_units}; driftless \
+             writes in transactions, which take twice as many units; to choose another number, set \
+             `write_capacity_units`"
         );
     }
 }

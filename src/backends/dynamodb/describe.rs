@@ -70,7 +70,7 @@ pub async fn present(access: &Access) -> Result<Described> {
         Some(_) => Err(Error::transient(format!("cannot open table {name}: it is being created or deleted"))),
         // The table may be back soon: a restore from a backup first deletes it.
         None => Err(Error::refused(format!(
-            "cannot {}: it does not exist; check `table_name`, `region` and the account",
+            "cannot {}: the table does not exist; check `table_name`, `region` and the account",
             access.at(&format!("open table {name}"))
         ))),
     }

@@ -263,8 +263,8 @@ pub fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result
     }
     if !found.shape.has_key_of(&Shape::teleport(None)) {
         return Err(Error::config(format!(
-            "cannot open table {name}: its key is {}, but that of a Teleport table is {}; to copy any other table, \
-             set `layout: raw`",
+            "cannot open table {name}: its key is {}, but a Teleport table's key is {}; to copy any other table, set \
+             `layout: raw`",
             found.shape.key(),
             Shape::teleport(None).key()
         )));

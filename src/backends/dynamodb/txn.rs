@@ -128,7 +128,7 @@ fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<A
 /// Returns the error for an item that is larger than DynamoDB allows.
 pub fn too_large(name: &str, size: usize) -> Error {
     Error::rejected(format!(
-        "cannot write {name}: it has about {} KiB, but DynamoDB allows 400 KiB; leave it out with `exclude`, or \
+        "cannot write {name}: its size is about {} KiB, but DynamoDB allows 400 KiB; leave it out with `exclude`, or \
          make it smaller at the source",
         size.div_ceil(1 << 10)
     ))

@@ -87,14 +87,14 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
         }
     }
     // Members before 3.6 do not report their quota.
-    let (quota, level, whose) = match health.quota {
-        0 => (QUOTA, Level::Note, "of etcd's default quota"),
-        quota => (quota, Level::Warning, "of its quota"),
+    let (quota, level, quota_name) = match health.quota {
+        0 => (QUOTA, Level::Note, "etcd's default quota"),
+        quota => (quota, Level::Warning, "its quota"),
     };
     if role == Role::Sink && health.size > quota / 10 * 8 {
         found.push(Finding::new(
             level,
-            format!("the database of {peer} uses {} of the {} MiB {whose}", health.size >> 20, quota >> 20),
+            format!("the database of {peer} uses {} of the {} MiB of {quota_name}", health.size >> 20, quota >> 20),
             "compact and defragment it, or raise --quota-backend-bytes",
         ));
     }
@@ -130,11 +130,11 @@ async fn check_key_count(reader: &Reader) -> Result<Option<Finding>> {
     if options.role == Role::Sink || options.journaled {
         return Ok(None);
     }
-    let takes = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
-    let Some(reaches) = history(reader).await?.filter(|reaches| *reaches < takes) else { return Ok(None) };
+    let copy_time = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
+    let Some(kept) = history(reader).await?.filter(|kept| *kept < copy_time) else { return Ok(None) };
     Ok(Some(Finding::warning(
         format!(
-            "copying {count} keys may take {takes} s, but the cluster keeps only the last {reaches} s of its history; \
+            "copying {count} keys may take {copy_time} s, but the cluster keeps only the last {kept} s of its history; \
              with the journal off, driftless may miss changes, and must then compare both sides again"
         ),
         "remove `enabled: false` from `journal`, or keep more history (--auto-compaction-retention)",

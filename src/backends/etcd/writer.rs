@@ -54,7 +54,9 @@ impl Lane for EtcdLane {
                 return Ok(answer);
             }
         }
-        Err(Error::transient(format!("cannot {ATTEMPT}: its leases keep expiring before it arrives")))
+        Err(Error::transient(format!(
+            "cannot {ATTEMPT}: the leases of its keys keep expiring before etcd receives the transaction"
+        )))
     }
 
     async fn read_state(&self) -> Result<Answer> {
@@ -113,7 +115,7 @@ impl EtcdLane {
     /// Sends the operations in one transaction. The cluster applies it only if this writer owns the lane and the last
     /// commit was `number - 1`.
     async fn compare(&self, number: u64, ops: Vec<TxnOp>) -> Result<Result<Answer, ClientError>> {
-        let before = number.checked_sub(1).ok_or_else(|| Error::bug("commits are counted from 1"))?;
+        let before = number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         let [epoch, create_revision] = self.fence();
         let compares =
             [epoch, create_revision, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];

@@ -58,7 +58,7 @@ impl<'t> Admin<'t> {
             Some((policy, max_record)) => Ok(Some(TopicConfig { partitions, max_record, policy })),
             // The client hides the broker's error about this topic. The usual cause is a missing permission.
             None => Err(Error::refused(format!(
-                "cannot {}: Kafka does not show its settings; grant the permission DescribeConfigs",
+                "cannot {}: Kafka does not show the topic's settings; grant the permission DescribeConfigs",
                 self.topic.cluster.attempt("describe", name)
             ))),
         }
@@ -77,7 +77,7 @@ impl<'t> Admin<'t> {
             if let Some(TopicConfig { policy, .. }) = found.as_ref().filter(|found| found.policy != "compact") {
                 return Err(Error::config(format!(
                     "cannot {}: its `cleanup.policy` is `{policy}`, so Kafka would delete rows that the source still \
-                     has; set it to `compact`",
+                     has; set the policy to `compact`",
                     self.topic.cluster.attempt("use", name)
                 )));
             }
@@ -99,7 +99,9 @@ impl<'t> Admin<'t> {
         let state = [("segment.ms", STATE_SEGMENT_MS), ("min.cleanable.dirty.ratio", "0.01")];
         self.create_one(&self.topic.state_topic(), 1, &state)?;
         self.create_one(&options.topic, options.partitions.into(), &history)?;
-        let gone = || Error::transient("it was created, but is gone again").during(self.topic.attempt("create"));
+        let gone = || {
+            Error::transient("the topic disappeared right after it was created").during(self.topic.attempt("create"))
+        };
         self.find(&options.topic)?.ok_or_else(gone)
     }
 

@@ -92,7 +92,10 @@ impl Extension for TopicSide {
             found.extend(incomplete.map(|error| Finding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
                 let what = format!("topic {} is more than ten seconds behind its source", topic.options.topic);
-                found.push(Finding::warning(what, "check that its capture runs, and that both clocks are right"));
+                found.push(Finding::warning(
+                    what,
+                    "check that the topic's capture is running, and that both clocks are right",
+                ));
             }
             Ok(found)
         })

@@ -133,7 +133,7 @@ impl Rows {
         let mut delete = transaction.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
         reader.read_to(&targets, |record| {
             let Some(header) = reader::header(record)? else {
-                let taken = || Error::config("another program has written it; capture into an unused topic");
+                let taken = || Error::config("another program has written to the topic; capture into an unused topic");
                 return if metadata.state.is_some() { Ok(()) } else { Err(taken()) };
             };
             let table = topic.table(metadata, header.table)?;

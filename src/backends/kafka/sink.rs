@@ -82,13 +82,19 @@ impl KafkaSink {
         if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
             let other = state.stream.as_ref().filter(|other| other.name != claim.stream.as_str() && !claim.foreign);
-            let refused = match other {
-                Some(other) => Some(format!("belongs to stream {}; give this pipeline that name, or", other.name)),
-                None => (state.contents != ours).then(|| format!("holds `{}`, not `{ours}`; choose", state.contents)),
-            };
-            if let Some(refused) = refused {
-                let topic = &self.topic.options.topic;
-                return Err(Error::config(format!("cannot {claim}: topic {topic} {refused} another topic")));
+            let topic = &self.topic.options.topic;
+            if let Some(other) = other {
+                return Err(Error::config(format!(
+                    "cannot {claim}: topic {topic} belongs to stream {}; give this pipeline that name, or another \
+                     topic",
+                    other.name
+                )));
+            }
+            if state.contents != ours {
+                return Err(Error::config(format!(
+                    "cannot {claim}: topic {topic} holds `{}`, not `{ours}`; choose another topic",
+                    state.contents
+                )));
             }
         }
         let record = metadata.record(&claim.stream)?;

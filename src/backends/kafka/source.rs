@@ -72,7 +72,7 @@ impl Partition {
         let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
         let why = match state.is_whole {
             true if first <= state.starts[usize::from(self.index)] => return Ok(()),
-            true => "it has lost records; driftless waits until the capture has written them again",
+            true => "the topic has lost records; driftless waits until the capture has written them again",
             false => "its capture has not finished copying the source; driftless waits for that",
         };
         Err(Error::transient(why).during(topic.attempt("apply")))
@@ -252,7 +252,7 @@ impl Follower {
 }
 
 fn replaced(topic: &Topic) -> Error {
-    Error::position_lost("it has lost records, or was created again").during(topic.attempt("apply"))
+    Error::position_lost("the topic has lost records, or was created again").during(topic.attempt("apply"))
 }
 
 /// Receives the batches of a [`Follower`].

@@ -208,7 +208,7 @@ impl Topic {
         let Some(reader) = open else { return Ok(()) };
         let (_, end) = self.cluster.offsets(&name, 0)?;
         if reader.has_passed(&[(0, end + 1)]) && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)]) {
-            return Err(Error::transient("it has lost records").during(self.cluster.attempt("read", &name)));
+            return Err(Error::transient("the topic has lost records").during(self.cluster.attempt("read", &name)));
         }
         // Decode only the last state: there may be thousands that compaction has not removed yet.
         let mut newest = Vec::new();

@@ -235,7 +235,7 @@ impl Lane {
         }
         self.sink.index.drop_if_idle();
         let topic = &self.sink.topic;
-        let lost = || Error::transient("it has lost records").during(topic.attempt("write to"));
+        let lost = || Error::transient("the topic has lost records").during(topic.attempt("write to"));
         let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
         for (index, start) in self.state.starts.iter().enumerate() {
             // Do not compare the end: the brokers may not show the last transaction yet.

@@ -25,7 +25,9 @@ const PAGE_EVENTS: usize = 4096;
 /// in nanoseconds.
 pub fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
     if !view.has_events {
-        return Err(Error::refused(format!("cannot {ATTEMPT}: it is missing, so this is not a Teleport backend")));
+        return Err(Error::refused(format!(
+            "cannot {ATTEMPT}: the table is missing, so this is not a Teleport backend"
+        )));
     }
     let (first, last) = (first(view)?, last(view)?);
     let here = event(view, "select id, created from events where id = ?1", [signed(cursor.id)?])?;

@@ -153,7 +153,7 @@ pub fn raise_number(
 ) -> Result<CommitState> {
     let attempt = format!("apply commit {number} on lane {lane} of stream {stream}");
     let bug = |what: &str| Error::bug(format!("cannot {attempt}: {what}"));
-    let before = number.checked_sub(1).ok_or_else(|| bug("commits are counted from 1"))?;
+    let before = number.checked_sub(1).ok_or_else(|| bug("commit numbers must start at 1"))?;
     let sql = "update driftless_lane set number = ?4 where stream = ?1 and lane = ?2 and epoch = ?3 and number = ?5";
     let values = (stream.as_str(), lane, epoch.cast_signed(), number.cast_signed(), before.cast_signed());
     if execute(connection, &attempt, sql, values)? == 1 {
@@ -223,7 +223,7 @@ fn lane(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Option<
     });
     match found.optional().map_err(failed)? {
         Some((_, format)) if format > StreamRecord::FORMAT => Err(Error::config(format!(
-            "cannot {attempt}: it was written by a newer driftless (format {format}); use that version"
+            "cannot {attempt}: the record was written by a newer driftless (format {format}); use that version"
         ))),
         found => Ok(found.map(|(lane, _)| lane)),
     }

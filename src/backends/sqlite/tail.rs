@@ -54,7 +54,7 @@ fn run(mut feed: Box<dyn Feed>, asks: &Receiver<Batch>, answers: &mpsc::Sender<R
 impl Tail for SqliteTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async move {
-            let ended = || Error::bug("cannot follow a SQLite backend: its thread has ended");
+            let ended = || Error::bug("cannot follow a SQLite backend: the reader thread has ended");
             if !self.asked {
                 let batch = self.pool.take().await;
                 // The thread is idle, and the channel has room for one batch. So this fails only if the thread has

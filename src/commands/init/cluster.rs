@@ -26,9 +26,9 @@ impl Cluster {
         let cluster = match format {
             Some(Input::TeleportConfig) | None if is_config => auth_server(&top),
             Some(Input::HelmValues) | None if is_values => helm::cluster(&top),
-            _ if is_config => Err(Error::config("it is a teleport.yaml; name it with `--teleport-config`")),
-            _ if is_values => Err(Error::config("it holds Helm values; name it with `--helm-values`")),
-            _ => Err(Error::config("it is neither a teleport.yaml nor the values of the chart teleport-cluster")),
+            _ if is_config => Err(Error::config("the file is a teleport.yaml; pass it with `--teleport-config`")),
+            _ if is_values => Err(Error::config("the file holds Helm values; pass it with `--helm-values`")),
+            _ => Err(Error::config("the file is neither a teleport.yaml nor the values of the chart teleport-cluster")),
         };
         cluster.map_err(|error| error.during(format!("read {file}")))
     }

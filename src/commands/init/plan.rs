@@ -168,9 +168,11 @@ fn forms(layout: &str) -> &'static str {
 /// Reads the value of `--to-state`, `--to-audit` or `--to-recordings`.
 fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
-        (Store::Unsupported(_), Part::State) => Err(Error::config(format!("it must begin with {}", forms("teleport")))),
+        (Store::Unsupported(_), Part::State) => {
+            Err(Error::config(format!("the URI must begin with {}", forms("teleport"))))
+        }
         (Store::Unsupported(_), Part::Recordings) => {
-            Err(Error::config(format!("it must begin with {}", forms("recordings"))))
+            Err(Error::config(format!("the URI must begin with {}", forms("recordings"))))
         }
         (Store::Unsupported(_), Part::Audit) => Err(Error::config(AUDIT_ROUTES)),
         (store, _) => Ok(store),

@@ -77,10 +77,12 @@ impl Store {
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
             (_, "dynamodb" | "etcd" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
-                return Err(Error::config("it names no table, host or bucket after `://`"));
+                return Err(Error::config("the URI names no table, host or bucket after `://`"));
             }
             (_, "file" | "sqlite") if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) => {
-                return Err(Error::config("it must have three slashes before its folder, as in file:///mnt/standby"));
+                return Err(Error::config(
+                    "the URI must have three slashes before the folder, as in file:///mnt/standby",
+                ));
             }
             (Part::State | Part::Audit, "dynamodb") => {
                 let shared = storage.only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());

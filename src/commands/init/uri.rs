@@ -25,11 +25,15 @@ impl Uri {
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) if !scheme.is_empty() && is_scheme(scheme) => (scheme, rest),
             _ if text.starts_with('/') => return Ok(Self::of_folder(text)),
-            _ => return Err(Error::config("it must be a URI with `://`, such as dynamodb://table or s3://bucket")),
+            _ => {
+                return Err(Error::config(
+                    "the value must be a URI with `://`, such as dynamodb://table or s3://bucket",
+                ));
+            }
         };
         let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
         if fragment.contains('@') {
-            return Err(Error::config("its password seems to contain `#`; write that as %23"));
+            return Err(Error::config("the URI's password seems to contain `#`; write `#` as %23"));
         }
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));

@@ -120,7 +120,8 @@ impl PastRun<'_> {
         }
         tracing::warn!(
             %stream,
-            "writing the journal's data over this replica; the next `run` compares it with its source and corrects it"
+            "writing the journal's data over this replica; the next `run` compares the replica with its source and \
+             corrects the replica"
         );
         for claim in owner::claims(&stream, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;

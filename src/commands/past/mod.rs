@@ -194,7 +194,7 @@ impl<'c> PastRun<'c> {
             let _owned = self.own()?;
             sink.forget(&self.stream, &record).await?;
             self.unregister().await;
-            tracing::warn!(stream = %self.stream, "giving up the unfinished run at the destination");
+            tracing::warn!(stream = %self.stream, "abandoning the unfinished restore or replay at the destination");
             return Ok(None);
         }
         let Some((covers, under)) = covered else {

@@ -73,8 +73,8 @@ pub async fn own(local: &Local) -> Result<Ownership> {
     }
     let file = local.file("owner");
     Err(Error::transient(format!(
-        "cannot stop the process that runs this pipeline: it does not end; find it with `fuser {}`, end it with \
-         `kill -9`, and try again",
+        "cannot stop the process that runs this pipeline: the process does not exit; find it with `fuser {}`, end it \
+         with `kill -9`, and try again",
         file.display()
     )))
 }

@@ -43,7 +43,7 @@ impl Feeder {
         self.sender.try_send(work).map_err(|error| match error {
             TrySendError::Disconnected(_) => Error::stopped(),
             TrySendError::Full(_) => {
-                Error::bug("cannot pass work to a lane: its queue is full, although it has room for all batches")
+                Error::bug("cannot pass work to a lane: its queue is full, although the queue is sized for all batches")
             }
         })?;
         self.wakeup.notify_one();

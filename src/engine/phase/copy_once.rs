@@ -208,8 +208,8 @@ pub(crate) async fn refuse_added_items(
         claimed.foreign = true;
     } else if tally.extra > 0 {
         return Err(Error::config(format!(
-            "cannot update the copy of {}: others have changed the copy since the last `clone`, and it has {} \
-             items that the source does not have; driftless changed nothing; remove these items with \
+            "cannot update the copy of {}: another program has changed the copy since the last `clone`, and the copy \
+             has {} items that the source does not have; driftless changed nothing; remove these items with \
              `--replace-copy`, or keep them with `force: true`{}",
             settings.stream,
             tally.extra,

@@ -66,7 +66,7 @@ impl SampleComparison {
         }
         Err(Error::config(format!(
             "cannot open the destination of {stream}: `snapshot: diff` needs an older state of the source there, but \
-             it holds other data: {self}; correct `dst`, or replace that data with `--replace-copy`"
+             the destination holds other data: {self}; correct `dst`, or replace that data with `--replace-copy`"
         )))
     }
 }

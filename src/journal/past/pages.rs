@@ -103,7 +103,8 @@ fn cursor(frame: u64, row: u64) -> String {
 
 /// Returns the frame and the row that the position `at` names. Rows are counted from 1.
 fn parse_cursor(at: &Position) -> Result<(u64, u64)> {
-    let broken = || Error::corrupt("cannot read a snapshot of the journal: the saved position in it is invalid");
+    let broken =
+        || Error::corrupt("cannot read a snapshot of the journal: the saved position in the snapshot is invalid");
     let text = std::str::from_utf8(at.boundary().ok_or_else(broken)?).map_err(|_| broken())?;
     if text.is_empty() {
         return Ok((0, 0));
@@ -164,7 +165,7 @@ impl Store for Pages {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             if name != ALL {
-                return Err(Error::corrupt("cannot read a snapshot of the journal: it has no such range"));
+                return Err(Error::corrupt("cannot read a snapshot of the journal: the snapshot has no such range"));
             }
             Ok(Range { name: ALL.to_owned(), table: Arc::default() })
         })

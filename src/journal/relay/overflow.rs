@@ -154,8 +154,8 @@ impl Overflow {
         *mode = Mode::Journaled;
         tracing::warn!(
             stream = self.name,
-            "the source keeps half of `max_retained` or more for this pipeline; driftless now copies through the \
-             journal, so that the source can free that space"
+            "the log that the source keeps for this pipeline has reached half of `max_retained`; driftless now copies \
+             through the journal, so that the source can free that space"
         );
         self.end_direct();
     }
@@ -308,7 +308,9 @@ impl Drop for InUse<'_> {
 }
 
 fn ended() -> Error {
-    Error::transient("the source keeps more than half of `max_retained` for this pipeline; switching to the journal")
+    Error::transient(
+        "the log that the source keeps for this pipeline has reached half of `max_retained`; switching to the journal",
+    )
 }
 
 /// The tail that a pipeline gets for a direct stream.

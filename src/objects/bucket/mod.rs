@@ -94,7 +94,7 @@ impl Bucket {
                 let builder = builder.with_container_name(container).with_client_options(options());
                 Arc::new(builder.with_retry(retries()).build().map_err(unusable)?)
             }
-            Location::Folder(_) => return Err(Error::bug("cannot open a bucket: the side is a folder")),
+            Location::Folder(_) => return Err(Error::bug("cannot open a bucket: the location is a folder")),
         };
         Ok(Clients { client, s3: None })
     }

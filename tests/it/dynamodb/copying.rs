@@ -219,7 +219,7 @@ fn missing_or_unreachable_tables_are_errors_and_are_not_created() {
     let route = site("absent", &absent.yaml(), &sink.yaml());
     let failed = route.run("clone", &[]);
     assert_eq!(failed.code, Some(2), "{}", failed.stderr);
-    assert!(failed.stderr.contains("it does not exist"), "{}", failed.stderr);
+    assert!(failed.stderr.contains("the table does not exist; check `table_name`"), "{}", failed.stderr);
     assert_eq!(route.run("check", &[]).code, Some(1));
     assert!(server().try_call("describe_table", &serde_json::json!({"TableName": absent.table})).is_err());
 

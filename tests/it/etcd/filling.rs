@@ -300,7 +300,7 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     site.until_caught_up(PATIENCE);
     assert_eq!(sink.server.dump(&format!("{}/one/", sink.prefix)).len(), 1_000);
     assert_eq!(split(), 1);
-    assert_eq!(site.log().matches("larger than the destination takes at once").count(), 1, "{}", site.log());
+    assert_eq!(site.log().matches("larger than the destination accepts in one commit").count(), 1, "{}", site.log());
     assert!(program.stop(PATIENCE).success());
 }
 

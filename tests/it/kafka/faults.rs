@@ -98,8 +98,8 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
     let waits = |stream: &Value| stream["reason"].to_string().contains("waits until the capture has written them");
     chain.applier.wait("all partitions wait", PATIENCE, || streams(&chain.applier).iter().all(waits));
     assert_same(&before, &chain.sink.dump(now_us()));
-    assert_refused(&chain.capture.run("run", &[]), 2, "set it to `compact`");
-    assert_refused(&chain.capture.run("check", &[]), 1, "set it to `compact`");
+    assert_refused(&chain.capture.run("run", &[]), 2, "set the policy to `compact`");
+    assert_refused(&chain.capture.run("check", &[]), 1, "set the policy to `compact`");
 
     broker.configure(&chain.topic, &[("cleanup.policy", "compact")]);
     let _capture = chain.capture.start("run", &[]);
@@ -199,7 +199,7 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
     broker.create(&taken, 3, &[("cleanup.policy", "compact")]);
     assert!(produce(&taken).success());
     let capture = site("taken", &other.yaml(), &broker.yaml(&taken, ", partitions: 3"), "");
-    assert_refused(&capture.run("clone", &[]), 2, "another program has written it");
+    assert_refused(&capture.run("clone", &[]), 2, "another program has written to the topic");
 }
 
 #[test]

@@ -92,7 +92,9 @@ async fn turn_on_stream(access: &Access) -> Result<String> {
             tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
             Ok(arn)
         }
-        Err(_) => Err(done.err().unwrap_or_else(|| Error::transient(format!("cannot {attempt}: it is not on yet")))),
+        Err(_) => Err(done
+            .err()
+            .unwrap_or_else(|| Error::transient(format!("cannot {attempt}: the stream is not enabled yet")))),
     }
 }
 
@@ -184,7 +186,7 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     }
     let iterators = proven_iterators(streams, &arn, &lineage).await?;
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
-    let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: it has just been deleted")))?;
+    let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: the table has just been deleted")))?;
     let keys = Keys::of(access.options().layout, &table)?;
     Ok(Opened { arn, keys, table, lineage, iterators })
 }
@@ -216,8 +218,8 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
         let Some((_, shard)) = named.filter(|(stream, _)| *stream == arn || breaks("streams_of_their_own")) else {
             let was = named.map_or(partition.as_str(), |(stream, _)| stream);
             return Err(Error::position_lost(format!(
-                "its stream is {arn}, but the checkpoint belongs to {was}: the stream was turned off and on again, or \
-                 the table was replaced"
+                "the table's stream is {arn}, but the checkpoint belongs to {was}: the stream was turned off and on \
+                 again, or the table was replaced"
             )));
         };
         let progress = match position {

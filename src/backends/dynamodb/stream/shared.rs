@@ -73,7 +73,10 @@ impl Shared {
                 }
             }
             // This cannot fail, because `self` holds the sender.
-            running.changed().await.map_err(|_| Error::bug("cannot ask for a head: the source is gone"))?;
+            running
+                .changed()
+                .await
+                .map_err(|_| Error::bug("cannot ask for the newest position: the source is gone"))?;
         }
     }
 

@@ -126,7 +126,7 @@ impl Assembler {
         self.bytes += size(&event);
         if self.bytes > HELD_MAX && self.held.first().is_some_and(|first| revision(first) == at) {
             return Err(Error::rejected(format!(
-                "cannot {ATTEMPT}: the transaction of revision {at} has more than {} MiB",
+                "cannot {ATTEMPT}: the transaction of revision {at} is larger than {} MiB",
                 HELD_MAX >> 20
             )));
         }

@@ -37,7 +37,7 @@ pub(crate) async fn open(reader: &Reader, shared: &Arc<Shared>, from: &Checkpoin
 fn check_lag(revision: i64, newest: i64) -> Result<()> {
     if revision > newest {
         return Err(Error::position_lost(format!(
-            "cannot {ATTEMPT}: it is at revision {newest}, and the copy is already at {revision}: the cluster \
+            "cannot {ATTEMPT}: the cluster is at revision {newest}, but the copy is already at {revision}: the cluster \
              was restored from a backup"
         )));
     }
@@ -67,7 +67,7 @@ fn resume_position(from: &Checkpoint, partition: &PartitionId) -> Result<Positio
     match from.iter().find(|(named, _)| !named.is_engine()) {
         None => Ok(Position::Start),
         Some((other, _)) => Err(Error::position_lost(format!(
-            "cannot {ATTEMPT}: it is not the cluster that was copied (now {partition}, before {other})"
+            "cannot {ATTEMPT}: this is not the cluster that was copied (now {partition}, before {other})"
         ))),
     }
 }

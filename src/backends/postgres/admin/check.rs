@@ -86,13 +86,17 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     let target = info.targets.iter().find(|target| !target.is_local())?;
     let verify = "in the connection string, set sslmode=verify-full";
     let with_roots = format!("{verify}, and sslrootcert=<file> or sslrootcert=system");
-    let what = |how: &str| format!("the connection to {target} {how}");
+    let connection = format!("the connection to {target}");
     Some(match info.tls.mode {
-        SslMode::VerifyFull => Finding::note(what("is encrypted, and the server is verified")),
-        SslMode::VerifyCa => Finding::warning(what("is encrypted, but the server's name is not verified"), verify),
-        SslMode::Require => Finding::warning(what("is encrypted, but the server is not verified"), with_roots),
+        SslMode::VerifyFull => Finding::note(format!("{connection} is encrypted, and the server is verified")),
+        SslMode::VerifyCa => {
+            Finding::warning(format!("{connection} is encrypted, but the server's name is not verified"), verify)
+        }
+        SslMode::Require => {
+            Finding::warning(format!("{connection} is encrypted, but the server is not verified"), with_roots)
+        }
         SslMode::Disable | SslMode::Allow | SslMode::Prefer => {
-            Finding::warning(what("may cross the network unencrypted"), with_roots)
+            Finding::warning(format!("{connection} may cross the network unencrypted"), with_roots)
         }
     })
 }

@@ -96,7 +96,7 @@ pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Resul
             fix,
         )
     } else {
-        Finding::error(format!("{why}: its log will contain all replicated rows"), fix)
+        Finding::error(format!("{why}: the server's log will contain all replicated rows"), fix)
     })
 }
 

@@ -24,7 +24,9 @@ pub async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let pooled = |error: &Error| error.to_string().contains("08P01");
     match endpoint.replication().await {
         Ok(_) => Finding::note(format!("role {role} may replicate")),
-        Err(error) if pooled(&error) => Finding::error(error.to_string(), "connect to the server itself"),
+        Err(error) if pooled(&error) => {
+            Finding::error(error.to_string(), "connect directly to the server, not through a connection pooler")
+        }
         Err(error) if error.fault() == Fault::Refused => {
             Finding::error(format!("role {role} cannot open a replication connection: {error}"), fix)
         }

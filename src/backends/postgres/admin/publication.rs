@@ -271,8 +271,8 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
         return Err(Error::position_lost(why));
     }
     Err(Error::refused(format!(
-        "the table has lost its key, and the source refuses its updates while it is published: give it a primary key \
-         again, or run: {}",
+        "the table has lost its key, so the source refuses updates to the table while it is published; give the table \
+         a primary key again, or run: {}",
         removal_statement(name, &keyless)
     )))
 }

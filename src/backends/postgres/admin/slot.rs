@@ -82,13 +82,13 @@ impl SlotState {
             (_, None) => Ok(()),
             // The server may keep this stream's last session for a while after its process has ended.
             (_, Some((pid, Some(name)))) if name == application_name => Err(Error::transient(format!(
-                "cannot {attempt}: a driftless process with the same `name` still reads it (server process {pid}); if \
-                 that process has ended, the server frees the slot within wal_sender_timeout; if it runs another \
-                 pipeline, give this pipeline another `name`"
+                "cannot {attempt}: a driftless process with the same `name` still reads the slot (server process \
+                 {pid}); if that driftless has ended, the server frees the slot within wal_sender_timeout; if that \
+                 driftless runs another pipeline, give this pipeline another `name`"
             ))),
             (_, Some((pid, name))) => Err(Error::config(format!(
-                "cannot {attempt}: {:?} reads it now and consumes this pipeline's changes; stop that program, or run: \
-                 select pg_terminate_backend({pid})",
+                "cannot {attempt}: {:?} reads the slot now and consumes this pipeline's changes; stop that program, or \
+                 run: select pg_terminate_backend({pid})",
                 name.as_deref().unwrap_or("unknown application")
             ))),
         }

@@ -244,13 +244,13 @@ fn matches_kind(role: Role, wanted_kind: TargetSession) -> bool {
 }
 
 fn wrong_kind(target: &Target, role: Role) -> Error {
-    let is = match (role.standby, role.read_only) {
+    let kind = match (role.standby, role.read_only) {
         (true, _) => "a standby",
         (false, true) => "read-only",
         (false, false) => "a primary that takes writes",
     };
     Error::transient(format!(
-        "cannot use the PostgreSQL server at {target}: it is {is}, but target_session_attrs asks for another kind"
+        "cannot use the PostgreSQL server at {target}: it is {kind}, but target_session_attrs asks for another kind"
     ))
 }
 

@@ -247,7 +247,9 @@ impl Survey {
             // A stream continues without the values of generated columns. `verify` counts the rows that differ in them.
             let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
             match mode {
-                Mode::Report => self.findings.push(Finding::warning(what, "generate it in the destination too")),
+                Mode::Report => self
+                    .findings
+                    .push(Finding::warning(what, "make each such column a generated column in the destination too")),
                 Mode::AddColumns => tracing::error!("{what}"),
             }
         }
@@ -291,7 +293,7 @@ async fn create_table(session: &Session, shape: &Shape, load: bool) -> Result<()
         on conflict (name) do update set settled = excluded.settled";
     session.client.execute(text, &[&shape.full_name(), &!load]).await.map_err(broken)?;
     session.client.batch_execute("commit").await.map_err(broken)?;
-    tracing::info!(table = %shape.full_name(), "created in the destination");
+    tracing::info!(table = %shape.full_name(), "created the table in the destination");
     if !shape.invalid.is_empty() {
         tracing::warn!(
             table = %shape.full_name(),

@@ -70,13 +70,13 @@ fn warn_about_settings(session: &Session, layout: Layout) {
     }
     if session.logs_parameters && !(layout == Layout::Teleport && session.temporaries) {
         tracing::error!(
-            "the destination's server logs each row that is written, with all its values: `driftless check` prints how \
-             to stop that"
+            "the destination's server logs each row that is written, with all its values; `driftless check` prints how \
+             to stop the logging"
         );
     } else if session.logs_parameters {
         tracing::warn!(
             "the destination's server logs the parameters of statements, so driftless writes items by COPY, which is \
-             slower but not logged: `driftless check` prints how to stop that"
+             slower but not logged; `driftless check` prints how to stop the logging"
         );
     }
 }

@@ -260,7 +260,7 @@ fn key(shape: &Shape) -> Vec<&str> {
 }
 
 fn key_changed(now: &[&str]) -> Error {
-    Error::config(format!("its key was changed to ({}) at the source; {ADVICE}", now.join(", ")))
+    Error::config(format!("the table's key was changed to ({}) at the source; {ADVICE}", now.join(", ")))
 }
 
 /// Returns the definition of `column` at the stream's current position.
@@ -294,7 +294,7 @@ fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -
     let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let Some(indexes) = indexes else {
-        return Err(Error::position_lost("its key was changed at the source; a resync corrects the copy"));
+        return Err(Error::position_lost("the table's key was changed at the source; a resync corrects the copy"));
     };
     (now.key, now.columns) = (indexes, columns);
     Ok(now)

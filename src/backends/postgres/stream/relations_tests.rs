@@ -122,8 +122,8 @@ async fn unsupported_table_change_stops_with_the_table_name() {
         (relation("public", "t", b'd', "*a:1 c:3"), "column \"b\" was dropped"),
         (relation("public", "t", b'd', "*a:1 x:2 c:3"), "column \"b\" was dropped, renamed"),
         (relation("public", "t", b'd', "*a:1 b:8 c:3"), "type of its column \"b\""),
-        (relation("public", "t", b'd', "a:1 *b:2 c:3"), "its key was changed to (b)"),
-        (relation("public", "t", b'd', "*a:1 *b:2 c:3"), "its key was changed to (a, b)"),
+        (relation("public", "t", b'd', "a:1 *b:2 c:3"), "the table's key was changed to (b)"),
+        (relation("public", "t", b'd', "*a:1 *b:2 c:3"), "the table's key was changed to (a, b)"),
     ] {
         let mut relations = Relations::default();
         describe(&mut relations, &before, &now).await.unwrap();
@@ -201,7 +201,7 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
         describe(&mut Relations::default(), &keyed, &opened).await.unwrap_err(),
     ] {
         assert_eq!(error.fault(), Fault::Config, "{error}");
-        assert!(error.to_string().contains("its key was changed to (a, b)"), "{error}");
+        assert!(error.to_string().contains("the table's key was changed to (a, b)"), "{error}");
     }
     let opened = Catalog(before.0.clone(), before.0.clone());
     describe(&mut Relations::default(), &whole, &opened).await.unwrap();

@@ -98,7 +98,7 @@ impl Spool {
         let done = work.await;
         self.work = None;
         let (file, block) = done
-            .unwrap_or_else(|_| Err(io::Error::other("its thread has ended")))
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that accesses the file has ended")))
             .map_err(|error| failed(what, &self.dir, error))?;
         self.file = Some(file);
         Ok(Some(block))

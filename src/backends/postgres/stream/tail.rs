@@ -390,8 +390,8 @@ impl PostgresTail {
         let table =
             table_of(head, self.chunk.is_some()).map_or_else(|| "a table".to_owned(), |oid| self.relations.name(oid));
         Error::rejected(format!(
-            "cannot read a change of {table}: it has {size} bytes, more than a quarter of `memory`; raise `memory`, or \
-             leave the table out: add \"!schema.table\" to `tables`"
+            "cannot read a change of {table}: the change has {size} bytes, more than a quarter of `memory`; raise \
+             `memory`, or leave the table out: add \"!schema.table\" to `tables`"
         ))
     }
 }

@@ -110,7 +110,7 @@ impl Target {
         let (oid, kind, truncate): (u32, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let unlogged = get(&row, 3)?;
         if kind != "r" && kind != "p" {
-            return Err(Error::config(format!("cannot {attempt}: it is not a table")));
+            return Err(Error::config(format!("cannot {attempt}: the relation with that name is not a table")));
         }
         let mut columns = Vec::new();
         for row in client.query(COLUMNS, &[&oid]).await.map_err(broken)? {

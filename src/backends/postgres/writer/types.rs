@@ -62,7 +62,10 @@ pub async fn add_missing(destination: &Destination, changes: &Changes) -> Result
                     );
                     return Err(if error.fault() == Fault::Refused { Error::refused(by_hand) } else { error });
                 }
-                tracing::info!(%statement, "added a label or attribute of the source to the destination type");
+                tracing::info!(
+                    %statement,
+                    "added the source's enum label or composite attribute to the destination's type"
+                );
                 any = true;
             }
         }

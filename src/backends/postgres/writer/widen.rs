@@ -42,7 +42,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
         let sql = add(&target.sql, column, older);
         if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
-                return Err(Error::transient(format!("cannot {attempt}: another stream has just added it")));
+                return Err(Error::transient(format!("cannot {attempt}: another stream has just added the column")));
             }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
@@ -79,8 +79,8 @@ pub fn additions<'s>(
 ) -> Result<Vec<(&'s Column, Option<&'s str>)>> {
     let missing = missing(target, shape);
     let before = destination.fitted(&target.name);
-    if let Some(why) = renamed(target, shape, before.as_deref()) {
-        return Err(Error::config(format!("cannot write to {why}")));
+    if let Some(table_and_reason) = renamed(target, shape, before.as_deref()) {
+        return Err(Error::config(format!("cannot write to {table_and_reason}")));
     }
     if target.misfits(shape, &[]).len() > missing.len() {
         // There are other differences too. Add nothing; the caller reports all of them.
