@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::error::Result;
 use crate::model::{Event, Item, Micros, Row, Table};
 
-/// An expiry that is later than every real one: the year 2191, in microseconds since 1970. In nanoseconds, it still
-/// fits into 64 bits.
+/// An expiry that is later than every real expiry: the year 2191, in microseconds since 1970. The value still fits into
+/// 64 bits when a backend converts it to nanoseconds.
 pub const FAR: Micros = 7_000_000_000_000_000;
 
 /// How a put is sent to the sink.
@@ -121,7 +121,7 @@ pub trait Converter: Send + Sync {
     fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>>;
 }
 
-/// Reads and changes the Teleport items that one backend stores in its bodies.
+/// Reads and changes Teleport items inside row bodies. Each backend implements it for its own encoding.
 pub trait Bodies: Send + Sync {
     /// Returns whether the item has an expiry, even a past one. Returns `None` for a patch that omits the expiry.
     fn expires(&self, row: Row<'_>) -> Result<Option<bool>>;

@@ -150,8 +150,8 @@ impl Error {
         self
     }
 
-    /// Marks an error that can be corrected at the server, without a change of driftless' configuration:
-    /// [`Fault::Config`] becomes [`Fault::Refused`].
+    /// Turns [`Fault::Config`] into [`Fault::Refused`]. Use it if an operator can fix the cause at the server, without
+    /// changing driftless' configuration.
     #[must_use]
     pub fn blame_server(mut self) -> Self {
         if self.0.fault == Fault::Config {

@@ -100,8 +100,8 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    /// Decides what `claim` changes. `known` is the stream's record, with its [`Takeover::floor`]. `replaced` says that
-    /// the sink has lost the copied data, so that the lanes must start again.
+    /// Decides what `claim` changes. `known` is the stream's record and stored [`Takeover::floor`], if any. `replaced`
+    /// says that the sink has lost the copied data, so that the lanes must start again.
     ///
     /// # Errors
     /// Those of [`admit`] and [`refuse_other_layout`].
@@ -126,7 +126,7 @@ impl Takeover {
     }
 }
 
-/// Returns the index of the record, out of `slots`, that holds the position of `partition`.
+/// A sink may spread a checkpoint over `slots` records. Returns the index of the record that holds `partition`.
 pub fn slot_of(partition: &PartitionId, slots: usize) -> usize {
     bucket(partition.as_str().as_bytes(), slots)
 }

@@ -30,9 +30,9 @@ impl Pool {
         Self(Arc::new(Inner { credits: Semaphore::new(count), spare_in, spare_out, batch_bytes, count }))
     }
 
-    /// Creates a pool that keeps changes in flight within `memory` bytes. Half of the memory is for batches, the other
-    /// half for the requests that sinks build from them. A batch is filled to at most 1 MiB, which is small compared
-    /// with a commit. Each batch is budgeted at twice that size, because buffers grow by doubling.
+    /// Creates a pool that limits the changes in flight to `memory` bytes. Half of the memory is for batches, the other
+    /// half for the requests that sinks build from them. A batch is filled to at most 1 MiB, far less than a commit.
+    /// The pool budgets twice the fill size for each batch, because buffers grow by doubling.
     pub fn for_memory(memory: usize) -> Self {
         let half = memory / 2;
         let batch_bytes = (half / 16).clamp(16 << 10, 1 << 20);

@@ -66,7 +66,7 @@ pub trait Sink: Send + Sync {
     fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>>;
 
     /// Returns the names of the tables in which copied data is missing. That happens if an operator has dropped a
-    /// table, or has added a column without its values. Changes nothing.
+    /// table, or has added a column that lacks the source's values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
     /// [`crate::model::StreamMark::Replaced`] instead.
@@ -77,9 +77,9 @@ pub trait Sink: Send + Sync {
     /// copied at different times may violate a unique index. The sink then builds that index in the second call.
     fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()>;
 
-    /// Removes the sink's record of a stream that has ended for good. The data stays. If this was the last record, also
-    /// removes driftless' own tables. A sink keeps these tables if removing them could harm another stream that is just
-    /// starting. Harmless if the stream is unknown.
+    /// Removes the sink's record of a stream that has ended for good. The data stays. Harmless if the stream is
+    /// unknown. With the last record, the sink also removes driftless' own tables, unless that could harm another
+    /// stream that is just starting.
     ///
     /// `seen` is the record that the caller has read. If any lane was claimed since then, nothing is removed and the
     /// error is [`crate::error::Fault::Fenced`]. This check and the removal are one step.

@@ -25,8 +25,8 @@ pub trait Source: Send + Sync {
     /// nothing at the source.
     ///
     /// A partition without records is at `Start`, which every checkpoint covers. A closed partition stays in the head
-    /// until the engine may forget it. Once dropped, the partition must never reappear. A source that drops closed
-    /// partitions must report a position in each child partition before it reports the parent's end.
+    /// until the engine may forget it. After the source has dropped a partition from the head, it must never list it
+    /// again. Such a source must report a position in each child partition before it reports the parent's end.
     ///
     /// May block until the open [`Tail`] of this source advances; keep polling that tail.
     fn head(&self) -> Fut<'_, Checkpoint>;
@@ -40,13 +40,13 @@ pub trait Source: Send + Sync {
     /// tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
     fn repin(&self) -> Fut<'_, Checkpoint>;
 
-    /// Returns the checkpoint at which this stream's retained history begins, or `None` if the source cannot tell. A
-    /// tail can start at this checkpoint, and every sink of the stream has reached it.
+    /// Returns the start of the history that the source still keeps for this pipeline, or `None` if the source cannot
+    /// tell. A tail can start at this checkpoint, and every sink of the pipeline has reached it.
     fn kept(&self) -> Fut<'_, Option<Checkpoint>>;
 
-    /// If the source has a journal, makes the journal keep every change after `from`. `from` is the pin, where the tail
-    /// will start after the copy. Called before the copy starts or resumes. The tail can then start even if the source
-    /// discards its own history during a long copy.
+    /// If the source has a journal, makes the journal keep every change after the pin `from`. The engine calls this
+    /// before the copy starts or resumes. So the tail can start at `from` after a long copy, even if the source has
+    /// discarded its own history in the meantime.
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()>;
 
     /// Opens the stream of changes after `from`. First *proves* that the stream can start there. The source must still

@@ -30,8 +30,8 @@ pub struct Stamp {
     pub is_continuous: fn(&str, &str) -> bool,
 }
 
-/// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. `from` is the first key of the range, and `to`
-/// the first key after it. An empty key means that this side has no bound.
+/// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. The range includes the key `from` and excludes
+/// the key `to`. If `from` or `to` is empty, the range is unbounded at that end.
 pub fn between(from: &[u8], to: &[u8]) -> String {
     format!("{}..{}", hex(from), hex(to))
 }
@@ -49,7 +49,7 @@ impl Range {
         Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
     }
 
-    /// Returns the lower bound of `part`, a subrange that [`Range::part`] has named. Returns `None` for other ranges.
+    /// Returns the lower bound of `part`, or `None` if `part` is not a subrange of `self`; see [`Range::part`].
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }
@@ -71,9 +71,9 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 
 /// Reads the current rows of a source or a sink.
 pub trait Store: Send + Sync {
-    /// Checks that every configured table can be copied. Called before the first copy of a stream. The error is
-    /// [`crate::error::Fault::Config`], and names every table that cannot be copied. After the first copy, such a table
-    /// is no longer an error: the store leaves it out.
+    /// Checks that every configured table can be copied. Called before the first copy of a stream. If some tables
+    /// cannot be copied, fails with [`crate::error::Fault::Config`] and names them all. After the first copy, the store
+    /// leaves such tables out instead of failing.
     fn begin(&self) -> Fut<'_, ()>;
 
     /// Returns the tables of the store that are within the stream's scope. A key-value layout has one table, without a

@@ -40,7 +40,7 @@ pub mod names {
     pub const STATE: &str = "driftless_state";
     /// Epoch under which this process owns the pipeline. Each claim raises it.
     pub const EPOCH: &str = "driftless_epoch";
-    /// Rows read by the current or latest copy or comparison.
+    /// Rows that the running or most recent copy or resync has read.
     pub const WALK_ROWS: &str = "driftless_walk_rows";
     /// Rows that were missing, different or extra, and were repaired.
     pub const REPAIRED: &str = "driftless_repaired_rows_total";
@@ -50,7 +50,7 @@ pub mod names {
     pub const RETAINED_SAFE: &str = "driftless_source_safe_bytes";
     /// 1 for the `wal_status` of the PostgreSQL slot, 0 for the others; label `status`.
     pub const WAL_STATUS: &str = "driftless_source_wal_status";
-    /// Tables of the source that `tables` includes but that are not replicated.
+    /// Source tables that are not replicated, although the setting `tables` selects them.
     pub const UNREPLICATED: &str = "driftless_unreplicated_tables";
     /// Bytes of a journal on disk. The label `journal` has the name of the journal.
     pub const JOURNAL_BYTES: &str = "driftless_journal_bytes";
@@ -60,7 +60,7 @@ pub mod names {
     pub const LEFT_OUT: &str = "driftless_left_out_total";
     /// Watches of an etcd source that were lost.
     pub const WATCHES_LOST: &str = "driftless_watches_lost_total";
-    /// Leases of an etcd source for which the periodic read of the remaining lifetime is overdue.
+    /// Leases of an etcd source whose remaining lifetime driftless has not read again in time.
     pub const LEASES_OVERDUE: &str = "driftless_leases_overdue";
     /// Shards of a DynamoDB source that are being read.
     pub const SHARDS_READ: &str = "driftless_shards_read";

@@ -4,8 +4,8 @@
 //!
 //! If the server's own certificate is in the file of trusted roots, driftless trusts that certificate directly.
 //! PostgreSQL's manual tells users to copy a self-signed server certificate into the file of roots, and
-//! `openssl req -x509` creates such certificates. They are marked as CA certificates, which webpki alone would refuse
-//! from a server.
+//! `openssl req -x509` creates such certificates. These are marked as CA certificates, and the library webpki does not
+//! accept a CA certificate as a server's own.
 
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ impl Verifier {
     /// Creates a verifier that trusts the root certificates of the operating system.
     ///
     /// # Errors
-    /// Config, if the system has no root certificates. The message suggests naming a file of roots in the configuration
-    /// key `key`.
+    /// Config, if the system has no root certificates. The error message mentions `key`, the setting in which the user
+    /// can name a file of root certificates instead.
     pub fn with_system_roots(check: Check, key: &str, provider: &Arc<CryptoProvider>) -> Result<Self> {
         let system = rustls_platform_verifier::Verifier::new(Arc::clone(provider)).map_err(|error| {
             Error::config(format!(

@@ -39,7 +39,7 @@ fn pair(sink: &[u8], source: &[u8]) -> Vec<u8> {
     [&len.to_be_bytes(), sink, source].concat()
 }
 
-/// Returns why the destination does not get a converted row, or `None` if it gets the row.
+/// Returns why the event in a converted row is skipped; `None` if it is not skipped.
 fn skipped(row: Row<'_>) -> Option<u8> {
     row.body.first().copied().filter(|_| split(row.key).0.is_empty())
 }
@@ -75,7 +75,7 @@ impl Conversion {
     }
 }
 
-/// These methods get rows that [`Conversion::edit`] has already converted.
+/// The rows passed to these methods are already converted, by [`Conversion::edit`].
 impl Converter for Conversion {
     crate::without!(identity_key, identity, heartbeats, parse_heartbeat);
 
@@ -112,7 +112,7 @@ impl Converter for Conversion {
         })
     }
 
-    /// Always true, because retention removes every event in the end.
+    /// Always true: every event expires when its retention period ends.
     fn expires(&self, _: Row<'_>, _: bool) -> Result<bool> {
         Ok(true)
     }

@@ -12,9 +12,9 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 use crate::store::{Range, Stamp, Store};
 
-/// A made-up table name, under which the wrapped store reports all key ranges of the destination. No source has a table
-/// of this name, so the engine never removes rows that only the destination has. The engine can still see whether the
-/// destination holds data.
+/// A made-up table name. The wrapped store reports all rows of the destination as rows of this table. The engine
+/// removes extra rows only from tables that the source has too, so it never removes an event. The engine can still see
+/// whether the destination holds data.
 const OWN_TABLE: &str = "its audit log";
 
 /// Returns a sink that takes converted rows, and writes them into `table`.
@@ -34,8 +34,8 @@ struct EventSink {
 }
 
 impl EventSink {
-    /// Maps the source's `tables` to the destination's single table. While the source does not answer, `tables` is
-    /// empty, and so is the result.
+    /// Returns the destination's single table in place of the source's `tables`. Returns no table if `tables` is empty,
+    /// which happens while the source does not answer.
     fn own(&self, tables: &[Arc<Table>]) -> &[Arc<Table>] {
         if tables.is_empty() { &[] } else { std::slice::from_ref(&self.table) }
     }

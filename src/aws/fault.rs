@@ -13,7 +13,7 @@ use crate::error::{Error, root_cause};
 
 /// The codes with which AWS denies a permission.
 pub const DENIED: [&str; 3] = ["AccessDeniedException", "AccessDenied", "NotAuthorized"];
-/// The codes with which STS throttles a request.
+/// The error codes for a throttled request to STS, the AWS service that issues temporary credentials.
 const THROTTLED: [&str; 3] = ["ThrottlingException", "Throttling", "RequestLimitExceeded"];
 
 /// Returns `error` and its causes.
@@ -68,7 +68,7 @@ pub fn because(error: Error, cause: Option<String>) -> Error {
     }
 }
 
-/// Returns the answer of STS if it refused to assume a role; `None` for any other error.
+/// Describes the response of STS, if STS rejected a request to assume a role; `None` for any other error.
 fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
     let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return None };
     Some(describe_response(cause.err(), cause.raw()))

@@ -1,8 +1,8 @@
 //! Finds the region, the credentials and the address of an AWS service, for DynamoDB and for S3.
 //!
 //! Region and credentials come from the configuration. If they are not set there, they come from the places that AWS's
-//! own programs use: the environment, shared files, a web identity (IRSA), the role of the container, or that of the
-//! machine.
+//! own programs use: the environment, shared files, a web identity (IRSA), the container's IAM role, or the machine's
+//! IAM role.
 //!
 //! Each side of a pipeline has its own region and credentials. If a side names a profile, only that profile gives its
 //! credentials: the credentials in the environment may be meant for the other side. If the profile and the environment
@@ -48,11 +48,11 @@ pub struct Account {
     pub insecure: bool,
 }
 
-/// Finds the region and the credentials, and loads the credentials once. Otherwise missing credentials would later look
-/// like an outage.
+/// Finds the region and the credentials. Loads the credentials right away, so that missing credentials cause a clear
+/// error and do not later look like an outage.
 ///
 /// # Errors
-/// Config without a region. Refused without credentials. Transient if their provider does not answer.
+/// Config if no region is found. Refused if no credentials are found. Transient if their provider does not answer.
 pub async fn find(account: &Account) -> Result<SdkConfig> {
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12());
     if let Some(region) = region(account).await? {
@@ -199,7 +199,7 @@ pub fn parts(url: &str) -> Option<(&str, &str)> {
     Some((scheme, address.unwrap_or_default()))
 }
 
-/// Returns the partition of AWS that a region belongs to, as an ARN names it.
+/// Returns the AWS partition (group of regions) of `region`, for use in an ARN: `aws-cn` for `cn-north-1`.
 pub fn partition(region: &str) -> &'static str {
     match region {
         region if region.starts_with("cn-") => "aws-cn",

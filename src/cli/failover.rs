@@ -111,8 +111,8 @@ fn switch_to_pipeline_user(config: &Config) -> Result<()> {
     Err(failed(again.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec()))
 }
 
-/// Fails if a promotion of the chosen pipelines would leave one cluster with two live stores. Also fails if a pipeline
-/// that was not chosen copies into the same store.
+/// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline
+/// shares its destination with a pipeline that was not chosen.
 async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
     promote::refuse_two_copies_of_a_cluster(config)?;
     let place = |route: &Route| (route.sink.describe().to_owned(), route.sink.promotion_stream());
@@ -134,8 +134,8 @@ async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal. If
-/// the answer cannot be read, the error suggests the command-line flag `option` instead.
+/// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal.
+/// `option` is the command-line flag that answers yes. If reading the answer fails, the error suggests that flag.
 pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
     let (input, mut output) = (std::io::stdin(), std::io::stderr());
     if !input.is_terminal() {
@@ -229,8 +229,8 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
     printer.text(&text).map(|()| Exit::Done)
 }
 
-/// If stdout is redirected to a file, copies the owner and the mode of the configuration file `original` to it. That
-/// protects the output of `reverse`, which contains the same passwords as `original`.
+/// If stdout is redirected to a file, gives that file the owner and the mode of the configuration file `original`. The
+/// output of `reverse` needs this protection, because it contains the same passwords as `original`.
 fn protect_like(original: &Path) {
     let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };

@@ -42,8 +42,7 @@ pub struct History {
     last: Status,
     /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
     since: (Micros, usize),
-    /// The unfinished sample: its start time, the pipeline's count of changes at that time, and the highest [`risk`]
-    /// since.
+    /// The unfinished sample: its start time, the pipeline's count of changes at the start, and its highest [`risk`].
     open_sample: (Micros, u64, f64),
 }
 

@@ -1,4 +1,4 @@
-//! `init`: asks whether `run` may turn on a stream, then prints the configuration, the warnings and the next commands.
+//! `init`: asks whether `run` may turn on a DynamoDB stream, then prints the configuration, warnings and next steps.
 
 use std::io::Write as _;
 

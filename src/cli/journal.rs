@@ -152,7 +152,7 @@ fn content<'a>(change: &Change<'a>, values: bool) -> Vec<(&'a str, Cow<'a, str>)
     content
 }
 
-/// Returns a field's name and value: `name` and the text if `bytes` is UTF-8, otherwise `coded` and base64.
+/// Returns `bytes` as a named field: `(name, text)` if `bytes` is UTF-8, otherwise `(coded, base64 text)`.
 fn text<'a>(name: &'a str, coded: &'a str, bytes: &'a [u8]) -> (&'a str, Cow<'a, str>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (name, text.into()),

@@ -167,7 +167,7 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
     Ok(Config { overwrite_live_cluster: overwrite.overwrite_live_cluster, replace_copy, ..load(target)? })
 }
 
-/// Fails if the chosen pipelines copy only objects. For commands that work only on a database.
+/// Fails if none of the chosen pipelines copies a database. Commands that cannot work on objects call this.
 fn require_rows(config: Config) -> Result<Config> {
     if config.pipelines.is_empty() {
         return Err(Error::config(format!(

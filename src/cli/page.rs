@@ -18,7 +18,7 @@ const CHART: (f64, f64) = (600.0, 80.0);
 pub struct PipelineInfo<'p> {
     /// The pipeline's current status.
     pub status: Status,
-    /// The names of its source and its destination.
+    /// The names of the pipeline's source and destination.
     pub sides: &'p [String; 2],
     /// Why an operator cannot rely on the copy; `None` if the pipeline is ready.
     pub unready: Option<String>,

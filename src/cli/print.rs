@@ -25,13 +25,13 @@ pub struct Printer {
 }
 
 impl Printer {
-    /// Prints `value` as JSON if `json` is set, and otherwise `text`.
+    /// If `json` is set, prints `value` as JSON. Otherwise prints `text`.
     pub fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
         let written = if self.json { write(&json_line(value)) } else { write(text) };
         written.map(drop)
     }
 
-    /// Prints the event `name` with its `fields` as JSON if `json` is set, and otherwise `text`.
+    /// If `json` is set, prints the event `name` with its `fields` as JSON. Otherwise prints `text`.
     pub fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
         self.either(&Event { event: name, fields }, text)
     }

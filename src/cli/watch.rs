@@ -58,8 +58,8 @@ fn per_second(changes: u64, span: Duration) -> String {
     if seconds == 0.0 { String::new() } else { number((changes as f64 / seconds).round() as u64) }
 }
 
-/// Estimates the time until the first copy is complete; empty if unknown. The speed is measured over the last `span`,
-/// at whose start `begun` ranges were finished.
+/// Estimates the time until the first copy is complete; empty if unknown. The speed comes from the ranges that were
+/// finished during the last `span`. `begun` is the number of ranges that were finished before that.
 fn time_left(view: &View, span: Duration, begun: usize) -> String {
     let left = left(view.ranges_done.saturating_sub(begun), view.ranges.saturating_sub(begun), span);
     match left.filter(|_| view.state == "snapshot").map(|left| left.as_secs_f64()) {

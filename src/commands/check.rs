@@ -107,8 +107,8 @@ impl Findings {
         self.add(side, Level::Error, error.to_string(), "");
     }
 
-    /// Reports why a pipeline cannot be opened. Opens each side separately, and reports its error. If both sides open,
-    /// reports the original `error`.
+    /// Reports why a pipeline cannot be opened. Opens source and destination separately, and reports the error of each
+    /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
     fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
         let before = self.list.len();
         for side in [Side::Source, Side::Sink] {

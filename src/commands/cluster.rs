@@ -29,8 +29,8 @@ const NAME: &[u8] = b"/cluster_configuration/name";
 const AUTHORITIES: &str = "/authorities/";
 /// The authorities without which no client can connect. Which other types exist depends on the version of Teleport.
 const NEEDED: [&str; 2] = ["host", "user"];
-/// The key ranges that hold the authorities and the cluster's name. Each bound is a key that no item has, so it does
-/// not matter whether a store includes the bounds.
+/// The key ranges that hold the authorities and the cluster's name. No item's key equals a bound, so it does not matter
+/// whether a store includes the bounds in a scan.
 const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
     [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
 /// LIMIT: how long `promote` may spend counting items.

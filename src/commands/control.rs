@@ -1,9 +1,9 @@
 //! The control socket of a running process: `state_dir/<name>/control.sock`. Only the user who owns it may connect.
 //!
-//! Both sides send one JSON object per line. A request is `{"op":"status"}`, `{"op":"repair"}`, `{"op":"stop"}` or
-//! `{"op":"head"}`. The answer is `{"ok":…}` or `{"error":"…"}`. `status` uses the socket to query the process that
-//! runs the pipeline, and `verify --repair` to let that process write the repairs. A process listens only after it has
-//! locked the directory, so it can safely replace a leftover socket.
+//! Client and server send one JSON object per line. A request is `{"op":"status"}`, `{"op":"repair"}`, `{"op":"stop"}`
+//! or `{"op":"head"}`. The answer is `{"ok":…}` or `{"error":"…"}`. The command `status` queries the running process
+//! through the socket, and `verify --repair` asks that process to write the repairs. A process listens only after it
+//! has locked the directory, so it can safely replace a leftover socket.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;

@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct DemoResult {
     /// Writes to the cluster during the demo.
     pub writes: u64,
-    /// Writes to the cluster while the replicator was dead.
+    /// Number of writes that the cluster received while the replicator was dead.
     pub missed: u64,
     /// The comparison at the end.
     pub verified: Verified,
@@ -172,7 +172,7 @@ impl Program {
     }
 }
 
-/// The thread that writes to the cluster. It returns the number of its writes.
+/// The thread that writes to the cluster. When the thread ends, it returns how many writes it made.
 struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,

@@ -45,11 +45,11 @@ const POLL: Duration = Duration::from_millis(500);
 /// LIMIT: how many characters of the server's last error to show.
 const SHOWN: usize = 300;
 
-/// A shell script that runs its arguments as a command, and stops that command when standard input closes. So the auth
-/// server ends when driftless ends, even after `kill -9`.
+/// A shell script that runs its arguments as a command, and stops that command when standard input closes. The input is
+/// a pipe from driftless. So the auth server ends when driftless ends, even after `kill -9`.
 const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- </dev/null"#;
 
-/// The environment variables that the auth server gets. The others may hold passwords, or make it act on other systems.
+/// The only environment variables that the auth server gets. Others could hold passwords, or lead to other systems.
 const ENVIRONMENT: [&str; 2] = ["HOME", "PATH"];
 
 /// The auth server that a rehearsal starts.
@@ -84,7 +84,7 @@ pub struct Rehearsal {
 /// Rehearses the failover of one pipeline.
 ///
 /// # Errors
-/// Config, if there is no such program, or if another `drill` of this pipeline runs. Transient, if told to stop.
+/// Config, if `teleport` cannot be started, or if another `drill` of this pipeline runs. Transient, if told to stop.
 /// Otherwise the error of the destination.
 pub async fn drill(
     config: &Config,
@@ -308,7 +308,7 @@ fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) ->
     )
 }
 
-/// Returns a sentence that names the authorities whose keys are in a key management service. A drill cannot use them.
+/// Reports the authorities that a drill cannot use, because their keys are in a key management service.
 fn unusable(contents: &Contents) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {

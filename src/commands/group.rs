@@ -14,8 +14,8 @@ use crate::engine::status::{Shared, State, Status};
 use crate::error::{Fault, Result};
 use crate::model::Assignment;
 
-/// LIMIT: pause after another process has claimed the stream. This process may have been suspended, and lost its
-/// partitions without noticing. The pause gives the consumer group time to report that.
+/// LIMIT: how long this process pauses after another process has claimed the stream. The consumer group may have
+/// reassigned the slice while this process was suspended. The pause gives the group time to report the reassignment.
 const AFTER_FENCE: Duration = Duration::from_secs(3);
 
 /// One stream's membership in the consumer group.
@@ -98,8 +98,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Leaves the consumer group, which stops the streams of all partitions of this process. The group gives a failed
-    /// partition to another process only after this process has left.
+    /// Leaves the consumer group, which stops all streams of this process. Call it when one partition has failed, too:
+    /// the group gives that partition to another process only after this process has left.
     pub(super) async fn leave(self, has_failed: bool) {
         if has_failed {
             tracing::warn!(

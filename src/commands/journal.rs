@@ -84,7 +84,7 @@ pub struct Checked {
 pub enum Bound {
     /// A commit time.
     Time(Micros),
-    /// A position in this partition. `None` stands for the only partition of the journal.
+    /// A partition and a position in it. The partition may be `None` if the journal has only one.
     Position(Option<PartitionId>, Position),
 }
 

@@ -66,7 +66,7 @@ impl Local {
         refused(format!("cannot create {}: {why}; choose another `state_dir`", self.0.display()), why)
     }
 
-    /// Returns advice for the error that another process has locked this directory. The advice includes the path.
+    /// Returns what the operator can do if another process has locked this directory. The text includes the path.
     pub fn lock_advice(&self) -> String {
         let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
         format!(

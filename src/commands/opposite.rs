@@ -1,4 +1,4 @@
-//! Detects the opposite stream, which copies from a pipeline's destination into its source.
+//! Detects the *opposite stream*: if a pipeline copies from A to B, the opposite stream copies from B to A.
 //!
 //! Each of the two streams would copy the other's writes back, so rows would loop forever. A pipeline therefore refuses
 //! to start while the opposite stream runs. But after an outage, both may start at the same time. So one of the two

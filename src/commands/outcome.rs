@@ -80,8 +80,8 @@ pub struct CheckResult {
 pub struct Policy {
     /// Stream name.
     pub name: String,
-    /// Who needs the policy. `src` or `dst`: driftless, to access that side. `auth_servers`: the auth servers, to use
-    /// the destination after `promote`.
+    /// Who needs the policy. `src` or `dst` means that driftless needs it to access that side. `auth_servers` means
+    /// that the auth servers need it to use the destination after `promote`.
     pub side: String,
     /// The policy document.
     pub policy: serde_json::Value,
@@ -151,9 +151,9 @@ pub struct Restored {
     pub changes: u64,
     /// Commit time of the last change; null if unknown, or if there was none.
     pub last: Option<String>,
-    /// The position of the source up to which its changes were restored, per partition.
+    /// For each partition of the source, the position up to which changes were restored.
     pub place: String,
-    /// Whether the journal has changes after `at`. If not, the journal may end before `at`, and the restored state may
-    /// lack the last changes.
+    /// Whether the journal has changes after `at`. If false, the journal may have stopped recording before `at`. The
+    /// restored state may then lack the last changes before `at`.
     pub later: bool,
 }

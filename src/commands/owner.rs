@@ -1,10 +1,10 @@
-//! Makes this process the owner of a stream. The owner's id is in the file `state_dir/<name>/owner`, which the process
-//! locks until it ends.
+//! Makes this process the owner of a stream. The owner's id is in the file `state_dir/<name>/owner`. The process locks
+//! that file until it exits.
 //!
-//! The previous owner may claim its stream again without waiting, so a restart after a crash is immediate. That is safe
-//! because only one process at a time can use an owner id. On one machine, the lock ensures this: a second process with
-//! the same `state_dir` and name waits for the lock, and must not claim the stream. Locks may not work between machines
-//! that share the directory. So the id contains the machine's boot id, which makes each machine a different owner.
+//! A process with the previous owner's id may claim the stream without waiting, so a restart after a crash is
+//! immediate. That is safe only if no two processes use one id at the same time. On one machine, the lock ensures this:
+//! a second process must wait for the lock before it claims the stream. Locks may not work between machines that share
+//! the directory. So the id contains the machine's boot id, which makes each machine a different owner.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};

@@ -15,8 +15,8 @@ use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 use crate::telemetry::waits::waiting;
 
-/// LIMIT: how long to wait for a head. The running process knows the head once it has caught up. A process that is more
-/// than a day behind cannot catch up, because DynamoDB Streams keep changes for a day.
+/// LIMIT: how long to wait for the running process to report the head, which it knows only after catching up. One day
+/// is enough: DynamoDB Streams keep changes for a day, so a process that is further behind cannot catch up.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Pause before another request, after the running process went away.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -27,8 +27,8 @@ pub(super) struct RemoteHead {
     pub(super) inner: Arc<dyn Source>,
     /// Local state of the process that follows the source, with its control socket.
     pub(super) local: Local,
-    /// The checkpoint that all lanes of the copy have passed. After a gap, the head of `inner` may contain partitions
-    /// that this checkpoint lacks. Then only the running process knows the right head.
+    /// The checkpoint that all lanes of the copy have passed. After a gap, `inner` may report a head with partitions
+    /// that this checkpoint lacks. The wrapper then asks the running process for the head instead.
     pub(super) frontier: Checkpoint,
 }
 

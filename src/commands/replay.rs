@@ -1,7 +1,7 @@
 //! `replay`: writes a range of past changes from the journal into the destination.
 //!
 //! The changes pass through the configured filters. The destination must already have the state at the beginning of the
-//! range; `replay` does not check that first. A change that does not find its row stops the replay.
+//! range. `replay` does not check this in advance, but stops if the destination lacks a row that a change needs.
 
 use std::sync::Arc;
 

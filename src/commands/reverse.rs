@@ -89,7 +89,7 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
     Ok(chosen)
 }
 
-/// Whether the new source of a pipeline allows only one lane.
+/// Whether the pipeline's destination, which becomes the source of the reversed pipeline, allows only one lane.
 fn has_one_lane(pipeline: &Pipeline) -> bool {
     pipeline.dst.traits().one_lane.is_some()
 }

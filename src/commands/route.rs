@@ -56,7 +56,7 @@ pub struct Route {
     pub local: Local,
     /// The topic partition that this stream copies. Set only if the pipeline has one stream per partition.
     slice: Option<Slice>,
-    /// The wrapper of the source, if the pipeline copies audit events.
+    /// Wraps the source to announce uploaded recordings and to convert events. Set only for an audit pipeline.
     audit: Option<Arc<audit::source::SourceWrapper>>,
 }
 
@@ -102,10 +102,10 @@ impl Route {
         Ok(route)
     }
 
-    /// Opens a route from `source`, a past state, to the pipeline's destination.
+    /// Opens a route to the pipeline's destination from `source`, which reads a past state from a journal.
     ///
     /// # Errors
-    /// Those of [`Route::open`]. Config for audit events between two backends.
+    /// Those of [`Route::open`]. Config, if audit events would have to be converted for another backend.
     pub fn between(config: &Config, pipeline: &Pipeline, source: Endpoint) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(

@@ -50,7 +50,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(1);
 pub struct Pipelines {
     routes: Vec<Route>,
     readers: Vec<Reader>,
-    /// For each pipeline, the index of its reader, if it has one.
+    /// For each entry of `routes`: the index in `readers` of the reader that feeds it, if there is one.
     follows: Vec<Option<usize>>,
     /// The pipelines that copy objects, each with the audit pipeline that announces its new recordings.
     objects: Vec<(ObjectRoute, Option<Announcer>)>,
@@ -98,8 +98,8 @@ impl Pipelines {
         Ok(work)
     }
 
-    /// Connects the audit pipeline `name` to each pipeline that has `announced_by: <name>`, so that they learn of new
-    /// recordings. `index` is the audit pipeline's index in `statuses`.
+    /// Makes the audit pipeline `name` announce new recordings to each pipeline that has `announced_by: <name>`.
+    /// `index` is the audit pipeline's index in `statuses`.
     fn connect_announcer(&mut self, index: usize, name: &str) {
         let mut queues: Vec<Arc<Announcements>> = Vec::new();
         for (route, announcer) in &mut self.objects {
@@ -295,9 +295,9 @@ async fn run_pipeline(
     result.map_err(named)
 }
 
-/// Runs `pipeline`, and every second saves the time up to which the copy is complete. `promote` shows that time if the
-/// source is lost. If the destination is a topic, also publishes the pipeline's lag there. If the source is a topic,
-/// reads the lag that was published there, which counts towards this pipeline's lag.
+/// Runs `pipeline`. Every second, saves the time up to which the copy is complete; `promote` shows that time if the
+/// source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A pipeline that reads a topic
+/// reads this published lag, and adds it to its own lag.
 async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
     let (applied, filled) = (route.source.topic(), route.sink.topic());
     let note = async {

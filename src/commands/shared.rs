@@ -52,10 +52,10 @@ fn is_in_reserve(pipeline: &Pipeline) -> bool {
     pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_topic()
 }
 
-/// LIMIT: like [`PARTS`], but for a reader in reserve, which runs only while the destination is far behind. Its share
-/// is small, because this reader only has to be faster than a slow destination.
+/// LIMIT: how many parts of `memory` a reader in reserve gets; see [`PARTS`]. Such a reader runs only while the
+/// destination is far behind. It needs little memory, because it only has to be faster than that slow destination.
 const PARTS_IN_RESERVE: u64 = 1;
-/// The setting `memory` is divided into equal parts. Each pipeline gets this many, and so does each permanent reader.
+/// How many equal parts of the setting `memory` each pipeline gets. A reader that always runs gets the same number.
 const PARTS: u64 = 4;
 
 /// The shares of the setting `memory` that a pipeline and the reader of its source may use for changes.

@@ -29,8 +29,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how long to watch a stream's record in the destination, to learn whether its owner is alive. A live owner
 /// changes the record at least every 2.5 seconds.
 pub(super) const OWNER_WATCH: Duration = Duration::from_millis(3_000);
-/// LIMIT: how long a command that would harm a live owner watches the stream's record. It is longer than
-/// [`OWNER_WATCH`], because an owner whose source does not answer may leave the record unchanged for five seconds.
+/// LIMIT: replaces [`OWNER_WATCH`] in commands that are unsafe while the owner is alive, such as `promote`. It is
+/// longer, because an owner whose source does not answer may leave the stream's record unchanged for five seconds.
 pub(super) const LONG_OWNER_WATCH: Duration = Duration::from_secs(7);
 /// How often to poll the stream's record.
 const POLL: Duration = Duration::from_millis(250);

@@ -33,12 +33,12 @@ pub struct View {
     /// How many times the source has reported its newest position since the process started.
     #[serde(default)]
     pub heads: u64,
-    /// Epoch under which a process owns the pipeline. Each claim raises it.
+    /// The pipeline's epoch, a number that rises each time a process claims the pipeline.
     pub epoch: u64,
     /// Why the pipeline is not ready, or what it waits for. Empty otherwise.
     #[serde(default)]
     pub reason: String,
-    /// Number of key ranges into which the current or the last copy is divided.
+    /// Number of key ranges in the first copy or resync that is running, or that ran last.
     #[serde(default)]
     pub ranges: usize,
     /// How many of `ranges` are finished.

@@ -63,7 +63,7 @@ impl Config {
 /// LIMIT: smallest value of `memory` in bytes. With less, the fixed costs of a pipeline (connections, buffers of 16
 /// KiB) leave no room for changes.
 const MIN_MEMORY: u64 = 16 << 20;
-/// LIMIT: bytes of memory for the objects of one pipeline. It fits six of the 8 MiB parts of large objects.
+/// LIMIT: bytes of memory for one pipeline that copies objects. Large objects are copied in parts of 8 MiB; six fit.
 const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So

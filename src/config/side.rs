@@ -1,6 +1,6 @@
 //! Reads the key `type` of `src` and `dst`, which selects the backend. The backend itself reads the other keys.
 //!
-//! driftless knows some types that it does not support. For such a type, this file checks the keys and then fails.
+//! Some types, such as `firestore`, are known but unsupported. This file checks their keys, and then refuses the type.
 
 use std::sync::Arc;
 

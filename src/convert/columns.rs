@@ -91,8 +91,8 @@ pub fn text(bytes: &[u8]) -> Value {
     }
 }
 
-/// Shows key-value items in the columns `key`, `value`, `expires` and `revision`. The field is the backend's function
-/// that decodes a body.
+/// Presents key-value items as the columns `key`, `value`, `expires` and `revision`. Wraps the backend's function that
+/// decodes a body into an item.
 pub struct ItemColumns(pub fn(&[u8]) -> Result<Item>);
 
 impl Columns for ItemColumns {

@@ -301,8 +301,8 @@ impl<'a> ClaimedLanes<'a> {
         report::status(&self.gauges, &status);
     }
 
-    /// Handles the result of a request for the source's head. An error ends the session. The exception is a recoverable
-    /// error while changes still arrive or are not yet durable in the sink: it is ignored.
+    /// Handles the result of a request for the source's head. An error usually ends the session. But the session
+    /// ignores a recoverable error while it is still receiving or writing changes.
     fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
         self.head = None;
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };

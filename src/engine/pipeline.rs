@@ -39,13 +39,12 @@ pub struct Settings {
     pub force: bool,
     /// With `force`: whether to remove rows that only the destination has.
     pub prune: bool,
-    /// Whether the destination already holds an older state of the source, copied by other means. Then the first copy
-    /// writes or removes only the differences. With `force` the destination may also hold keys that do not belong to
-    /// the stream.
+    /// Whether the destination already holds an older state of the source, copied without this stream. Then the first
+    /// copy fixes only the differences. With `force`, the destination may also hold keys outside the stream.
     pub starts_with_diff: bool,
-    /// Whether to replace the copy even if it came from another source, or if the source is empty now
-    /// (`--replace-copy`). The option applies only until the copy first becomes consistent. To replace the copy again
-    /// later, restart the process with the option.
+    /// `--replace-copy`: allows driftless to replace the copy, even if the source is now empty or is not the source
+    /// that was copied. The permission ends when the copy first becomes consistent. To replace the copy again later,
+    /// restart the process with the option.
     pub replace_copy: bool,
     /// Whether to claim the stream without waiting for its current owner.
     pub takeover: bool,

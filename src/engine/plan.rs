@@ -41,7 +41,7 @@ pub fn scope(extent: &str) -> PartitionId {
     StreamMark::Scope(&hashed(extent)).id()
 }
 
-/// Returns the mark for the keys that a finished `clone` left in the sink. Each scope has a mark of its own.
+/// Returns the mark that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
 pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
     StreamMark::Cloned(&format!("{}/{keys}", hashed(extent))).id()
 }
@@ -57,9 +57,9 @@ pub fn source(identity: &str) -> PartitionId {
     StreamMark::Source(&hashed(identity)).id()
 }
 
-/// Returns whether the copy may come from the source `identity`. False means that the checkpoints name another source.
-/// Earlier releases wrote no mark for the identity. Without that mark, this function checks the partition names,
-/// because some backends include the identity in them.
+/// Returns false if the checkpoints show that the copy came from a source other than `identity`. Normally a mark names
+/// the copied source, but earlier releases wrote no such mark. Then this function checks the partition names, because
+/// some backends include the identity in them.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
     if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
         return lanes.iter().any(|lane| lane.names(&source(identity)));
@@ -102,9 +102,9 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     }
 }
 
-/// Returns whether the number of lanes may change: if all lanes are at the same position, or if the sink has not been
-/// consistent yet. New lanes start at the position of the slowest old lane. So they would replay changes that faster
-/// lanes have written, and rows would briefly return to older values. A consistent sink must never show that.
+/// Returns whether the number of lanes may change. It may if all lanes are at the same position, or if the sink has not
+/// been consistent yet. The reason: new lanes start at the slowest old lane's position, and replay what faster lanes
+/// have written. Rows then briefly return to older values, which a consistent sink must never show.
 pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
     let drained = lanes.windows(2).all(|pair| pair[0].tail() == pair[1].tail());
     drained || !was_consistent(lanes)

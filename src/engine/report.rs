@@ -18,7 +18,7 @@ pub struct LaneReport {
     status: Shared,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
-    /// How many items were left out for each reason: an empty value, too large, or malformed.
+    /// How many items the lane left out because their value is empty. The next two fields count the other reasons.
     empty: u32,
     too_large: u32,
     malformed: u32,
@@ -31,7 +31,7 @@ pub struct LaneReport {
 }
 
 impl LaneReport {
-    /// Creates the reports of one lane of a stream.
+    /// Creates the reporter for one lane of a stream.
     pub fn new(stream: &str, lane: u16, status: Shared) -> Self {
         let stream = stream.to_owned();
         Self {

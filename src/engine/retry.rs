@@ -22,9 +22,8 @@ pub enum Reaction {
 /// is down for a day gets one connection attempt every five seconds.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// LIMIT: how long a stopping process keeps trying a sink that refuses commits. This is longer than a leader election
-/// or a server restart, and shorter than the time after which process supervisors kill a process. Giving up loses no
-/// data.
+/// LIMIT: how long a stopping process retries commits that the sink refuses. Giving up loses no data. The time is long
+/// enough for a leader election or a server restart, and ends before a service manager kills the process.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns the pause before retry number `attempt` (from 0): 50 ms, doubled each time, at most [`PAUSE_MAX`].

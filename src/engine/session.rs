@@ -26,8 +26,8 @@ use crate::telemetry::waits::waiting;
 /// copied.
 const RANGES_MAX: usize = 64;
 
-/// Runs one session. `record` is the sink's record of the stream. If the source has lost the stream's position, the
-/// session stores that in `gap` for the next session. Sets `made_progress` once the sink is consistent.
+/// Runs one session. `record` is the sink's record of the stream. If the source cannot continue from the stream's
+/// position, sets `gap` for the next session. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     pipeline: &Pipeline,
     record: Option<StreamRecord>,

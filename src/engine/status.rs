@@ -71,11 +71,11 @@ pub struct Status {
     pub consistent: bool,
     /// Whether the sink has been consistent at least once since the start.
     pub is_settled: bool,
-    /// The replication lag: how long ago the source reported the oldest head that the lanes have not reached yet. Zero
-    /// if they have reached the newest head; `None` before the source has reported a head.
+    /// The replication lag: the age of the oldest source head that the lanes have not reached. Zero if the lanes have
+    /// reached every head; `None` until the source reports a head.
     pub lag: Option<Duration>,
-    /// If the source is itself a copy, such as a topic: its lag behind the original store. `lag` and `complete` include
-    /// this delay.
+    /// How far the source lags behind the original store, if the source is itself a copy, such as a topic. `lag` and
+    /// `complete` include this delay.
     pub delay: Duration,
     /// Whether the Kafka consumer group has assigned this stream to another process. That is normal, so this process
     /// still reports that it is ready.
@@ -99,8 +99,8 @@ pub struct Status {
     pub walk: Walk,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
-    /// Whether a delayed answer to the request for the source's head counts as `silence`. False while changes still
-    /// arrive, because some sources report their head only after the stream has caught up.
+    /// Whether to count it as `silence` if the source is slow to report its head. False while changes still arrive,
+    /// because some sources report their head only after the stream has caught up.
     pub counts_silence: bool,
     /// Whether the source has sent nothing for some seconds, and all received changes are durable in the sink.
     pub drained: bool,
@@ -204,8 +204,8 @@ struct Head {
 /// full list drops every other head, but never the oldest.
 const HEADS_MAX: usize = 4096;
 
-/// LIMIT: how long a head may take before the source counts as silent. A head from DynamoDB takes some seconds. After
-/// this time the silence counts as lag, so that operators notice it.
+/// LIMIT: how long the source may take to report its head before it counts as silent. DynamoDB needs some seconds. A
+/// longer silence counts as lag, so that operators notice it.
 const SILENT: Duration = Duration::from_secs(10);
 
 impl Lag {

@@ -21,8 +21,8 @@ use crate::telemetry::waits::{of_stream, waiting};
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
 const COPY_TRIES: u32 = 15;
 
-/// LIMIT: how long a process that is about to become a standby waits for the source's identity. After that it skips the
-/// check for a name clash.
+/// LIMIT: how long the check for a name clash waits for the source's identity. After this time, the process skips the
+/// check and becomes a standby.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pipeline {
@@ -88,7 +88,7 @@ impl Pipeline {
         }
     }
 
-    /// Lets the reported lag grow while the source does not answer, also between sessions.
+    /// Keeps raising the reported lag while the source does not answer, even if no session is running.
     async fn track_silence(&self) -> std::convert::Infallible {
         let gauges = report::Gauges::new(self.settings.stream.as_str());
         loop {
@@ -199,8 +199,8 @@ impl Pipeline {
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
     }
 
-    /// Makes a `Fenced` error transient if this process never owned the stream. Another standby has then claimed the
-    /// stream first, and this process stays a standby.
+    /// Makes a `Fenced` error transient if this process never owned the stream. In that case another standby has won
+    /// the race to claim the stream, and this process stays a standby.
     fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
         if error.fault() != Fault::Fenced || owned || self.settings.takeover {

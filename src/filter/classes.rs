@@ -1,8 +1,8 @@
-//! Maps each Teleport key to a *class*: the kind of item stored under it. No other file has such a table. Pure.
+//! Maps each Teleport key to a *class*: the kind of item stored under it. Only this file has that mapping. Pure.
 //!
-//! The longest matching prefix in the table decides. An entry that ends in `/` covers all keys below it. Any other
-//! entry covers that key and all keys below it. In a key such as `/web/users/alice/pwd`, the component after the user's
-//! name decides. No other part of a key is parsed, because components are not escaped.
+//! The longest matching prefix in the table decides. An entry `/a/` covers all keys below `/a/`. An entry `/a` also
+//! covers the key `/a` itself. In a key such as `/web/users/alice/pwd`, the component after the user's name decides. No
+//! other part of a key is parsed, because Teleport does not escape `/` within a component.
 //!
 //! A class says what an item is. What the filter does with the class is up to [`super::rules`]. A key that matches no
 //! entry has no class; code that must not let a secret through treats it as a secret.
@@ -248,9 +248,9 @@ pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == Class::Authorities)
 }
 
-/// Classifies the key `/web/users/<name>/<what>`, or a key below it, by `<what>`. The user record is exactly
-/// `<name>/params`; keys below it count as secrets. So do keys with an unknown `<what>`, which a `/` in the user's name
-/// can cause.
+/// Classifies a key that begins with `/web/users/<name>/<what>` by `<what>`. Only the exact key `<name>/params` is the
+/// user record; keys below it count as secrets. A key with an unknown `<what>` counts as a secret too. Such a key can
+/// occur if the user's name contains a `/`.
 fn of_user(key: &[u8], len: usize) -> Classified {
     let rest = &key[len..];
     let slash = |bytes: &[u8]| bytes.iter().position(|&byte| byte == b'/').unwrap_or(bytes.len());

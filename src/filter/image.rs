@@ -3,8 +3,8 @@
 //! The filter may leave out a row because of its contents. The sink may still hold an earlier version of that row. So
 //! if the row comes from the tail, the filter turns it into a delete. If it comes from a scan, the filter skips it.
 //!
-//! A patch has only part of a row. If a rule needs a part that is missing, the patch is refused, because any decision
-//! would be a guess. With Teleport's own schema the source logs whole rows and sends no patches.
+//! A patch has only part of a row. If a rule needs a missing part, the filter returns an error rather than guess. With
+//! Teleport's own schema the source logs whole rows and sends no patches.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -98,8 +98,8 @@ impl Image {
         }
     }
 
-    /// Decides about a row whose key the filter takes. If the row must be left out, returns the reason. Otherwise
-    /// returns whether `pass` now holds a masked value for it.
+    /// Applies the remaining rules to a row whose key has passed the filter. If the row must be left out, returns the
+    /// reason. Otherwise returns whether the row's value was masked; `pass` then holds the masked value.
     fn in_image(&self, row: Row<'_>, verdict: Verdict, pass: &mut Pass) -> Result<Result<bool, Reason>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
@@ -144,7 +144,7 @@ impl Image {
         Ok(drafted)
     }
 
-    /// Returns whether the filter could have copied this row to the sink.
+    /// Returns whether `row`, a row of the sink, could have come through the filter.
     pub(super) fn holds(&self, row: Row<'_>, pass: &mut Pass) -> Result<bool> {
         match self.filter.verdict_of_image(row.key, &mut pass.key) {
             None | Some(Verdict::Leave(_)) => Ok(false),

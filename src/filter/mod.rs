@@ -4,14 +4,14 @@
 //! keys, and some have other values. The filter is applied where the source is read ([`wrappers`]), so the engine sees
 //! the image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a log.
 //!
-//! The engine sees the sink through the same filter. Items in the sink that the image can never contain belong to other
-//! programs. driftless neither removes nor counts them.
+//! The engine sees the sink through the same filter. If the filter could never have copied an item of the sink, that
+//! item belongs to another program. driftless neither removes nor counts it.
 //!
-//! The filter decides by the source's key, by whether the item expires, and for fields by the value. It never looks at
+//! The filter looks only at an item's source key, its expiry and, to replace a field, its value. It never looks at
 //! earlier changes. So the tail, a scan and a comparison all decide alike.
 //!
-//! If several rules match a key, the longest prefix wins. `exclude` wins over classes. `include` wins over a class only
-//! if its prefix is at least as long as the part of the key that determines the class.
+//! If several rules match a key, the longest prefix wins. `exclude` wins over classes. An `include` prefix wins over a
+//! class only if the prefix covers all of the key's bytes that determine the class.
 //!
 //! All of this is pure, except [`wrappers`].
 
@@ -224,9 +224,9 @@ impl Filter {
     }
 }
 
-/// Returns the combined replacement for each prefix in the `replace` rules. Several rules can match one prefix. If some
-/// of them replace the whole value, the one with the longest prefix wins. Otherwise all matching rules replace their
-/// fields, in the order of the configuration.
+/// Combines the `replace` rules into one mask for each prefix. Several rules can match one prefix. A rule that replaces
+/// the whole value wins; among such rules, the longest prefix wins. Otherwise each matching rule replaces its field, in
+/// the order of the configuration.
 fn masks(rules: &Rules) -> Prefixes<Mask> {
     Prefixes::new(rules.replace.iter().map(|named| {
         let over = rules.replace.iter().filter(|rule| named.prefix.starts_with(&rule.prefix));

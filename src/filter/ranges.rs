@@ -1,4 +1,4 @@
-//! Merges adjacent ranges if their names would reveal a key that the filter leaves out. Pure.
+//! Merges two adjacent ranges if the bound between them is a key that the filter must hide. Pure.
 //!
 //! A range's name is its table, followed by the bounds `<from>..<to>` in hexadecimal. The sink stores these names.
 //! Ranges are in order, and each begins where the one before it ends.

@@ -33,7 +33,7 @@ impl Renaming {
     /// the filter takes.
     ///
     /// # Errors
-    /// Config, if another key of the source could get this name.
+    /// Config, if `key` keeps its name, but a rule could rename another source key to that same name.
     pub(super) fn forward(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
         if let Some((len, &index)) = self.from.longest(key) {
             out.extend_from_slice(self.rules[index].to.as_bytes());

@@ -27,7 +27,7 @@ pub struct Rules {
     pub drop: Vec<Class>,
     /// A built-in set of rules, which selects classes and removes fields.
     pub profile: Option<Profile>,
-    /// Prefixes of keys that get another name at the sink.
+    /// The key prefixes to rename at the sink.
     pub rename: Vec<Rename>,
     /// Values that are replaced at the sink.
     pub replace: Vec<Replace>,

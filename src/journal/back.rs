@@ -2,8 +2,8 @@
 //!
 //! Invariant: a group is done only when an fsync has succeeded. A failed fsync stops the writer permanently, because
 //! the kernel may have dropped the data. A full disk only pauses the writer: it removes the incomplete write, keeps the
-//! group in memory, and later continues where the last fsync ended. A segment gets its name only when its head and all
-//! earlier segments are durable. So a named segment never has an incomplete head, and no frame is missing before it.
+//! group in memory, and later continues where the last fsync ended. A segment file gets its final name only when its
+//! header and all earlier segments are durable. So a named segment has a whole header, and no earlier frame is missing.
 
 use std::io;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(super) struct Back {
     begun: usize,
     /// Empty buffers for the next group.
     pub(super) spare: Group,
-    /// LIMIT: the size of the write buffer, in bytes. After a write, the group's memory shrinks to twice this size.
+    /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
     mark: MarkFile,
     /// Whether the disk has failed, so that this writer can write nothing more.

@@ -18,7 +18,7 @@ use crate::model::{Finding, Level, Micros};
 /// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.
 const NEARLY_FULL: u64 = 10;
 
-/// The settings and the time against which [`check`] compares a journal.
+/// What [`check`] needs to judge a journal: the configured limits and the current time.
 #[derive(Clone, Copy, Debug)]
 pub struct Expected {
     /// The most bytes that the journal may take.

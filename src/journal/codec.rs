@@ -37,8 +37,8 @@ use bincode::{BorrowDecode, Encode};
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Micros, PartitionId, Position};
 
-/// The settings of `bincode`: fixed width, little endian. Tests compare the result with stored bytes. Decoding borrows
-/// slices and checks them against the end of the input, so allocations need no limit.
+/// The settings of `bincode`: fixed width, little endian. Tests compare the encoding with stored bytes. `NoLimit` is
+/// safe, because the decoder only borrows slices of the input, and checks their bounds.
 const CONFIG: Configuration<LittleEndian, Fixint, NoLimit> = bincode::config::legacy();
 /// LIMIT: larger ordinals are refused, so that adding to an ordinal never overflows.
 const ORDINAL_MAX: u64 = 1 << 62;
@@ -128,8 +128,8 @@ pub struct Snapshot {
     pub began: u64,
     /// When the snapshot began, by the writer's clock.
     pub began_at: Micros,
-    /// The sequence of the frame in which the snapshot ends; 0 while it is being written. The snapshot can restore
-    /// every state after this frame.
+    /// The sequence of the frame in which the snapshot ends; 0 while the snapshot is unfinished. A restore to any point
+    /// after this frame can start from the snapshot.
     pub ended: u64,
     /// When the snapshot ended, by the writer's clock; 0 while it is being written.
     pub ended_at: Micros,

@@ -27,7 +27,7 @@ const VERSION: u16 = 1;
 const LENGTH: usize = 32;
 const ENDING: &str = ".reader";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
-/// LIMIT: how many bytes a reader's name may take in the name of its file.
+/// LIMIT: the longest reader name, in bytes, after it is escaped for use as a file name.
 const NAME_MAX: usize = 240;
 
 /// A registered reader, and the frames that it still needs.

@@ -13,7 +13,7 @@ use super::files::{Disk, DiskFile};
 struct Content {
     now: Vec<u8>,
     durable: Vec<u8>,
-    /// The range that the next fsync writes. Even a failed fsync clears it, as kernels do.
+    /// The bytes that the next fsync writes. As in real kernels, even a failed fsync empties this range.
     dirty: Range<usize>,
 }
 

@@ -52,8 +52,8 @@ pub const FIXED: usize = 76;
 pub const FRAME: usize = 56;
 /// LIMIT: the longest lineage, in bytes. A lineage is the name of the source's backend; real names are much shorter.
 pub const LINEAGE_MAX: usize = 4096;
-/// LIMIT: a frame's largest uncompressed size. One change may take at most half of it, so PostgreSQL's largest values
-/// (1 GB) do not fit.
+/// LIMIT: a frame's largest uncompressed size, in bytes. One change may take at most half of this size, so PostgreSQL's
+/// largest values (1 GB) do not fit.
 pub const RECORDS_MAX: usize = 1 << 30;
 /// LIMIT: bytes of a frame's payload in the file. Encryption adds a few bytes to the records.
 pub const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
@@ -61,7 +61,7 @@ pub const PAYLOAD_MAX: usize = RECORDS_MAX + (1 << 20);
 const ENCRYPTED: u16 = 1;
 const PACKED: u32 = 1;
 
-/// Random bytes that are new for each segment and part of its checksums.
+/// Random bytes that the writer picks for each segment. The segment's checksums include them.
 pub type Salt = [u8; 16];
 
 /// The header of a segment file, which comes before the frames.

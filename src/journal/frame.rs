@@ -9,7 +9,7 @@ use super::crypt::{Keys, SegmentKey, TAG};
 use super::format::{FRAME, FrameHead, RECORDS_MAX, Salt, SegmentHead, salted};
 use crate::error::{Error, Result};
 
-/// LIMIT: records of fewer bytes are not packed, because compression would cost more than it saves.
+/// LIMIT: the smallest frame to pack, in bytes of records. Below that, compression costs more than it saves.
 const PACK_MIN: usize = 256;
 /// The compression level: zstd's fastest ordinary one. It packs JSON to a third at several hundred MB/s.
 const LEVEL: i32 = 1;

@@ -103,8 +103,8 @@ impl Front {
         self.dead.map_or(Ok(()), |why| Err(Error::config(format!("cannot write to the journal: {why}"))))
     }
 
-    /// Turns the changes of a tail's `batch` into records, except those that the journal already has. Returns the
-    /// sequence of the last frame that holds any of these records.
+    /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
+    /// sequence of the last frame that holds any of the records.
     pub(super) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
         self.require_room()?;
         fits(batch)?;
@@ -165,8 +165,8 @@ impl Front {
         Ok(sequence)
     }
 
-    /// Returns all waiting frames, which the caller then writes to the disk, or `None` if nothing waits. New frames go
-    /// into the empty buffers of `spare`.
+    /// Takes all waiting frames for the caller to write to the disk. Returns `None` if no frame waits. Reuses the empty
+    /// buffers of `spare` to collect the next frames.
     pub(super) fn take(&mut self, spare: &mut Group) -> Option<Group> {
         self.seal();
         if self.waiting.bytes.is_empty() {
@@ -216,8 +216,7 @@ impl Front {
         }
     }
 
-    /// Ends the current segment if it is too large or too old, or cannot define enough new tables. `tables` is the
-    /// number of definitions that must still fit.
+    /// Ends the current segment if it is too large or too old, or has no room for `tables` more table definitions.
     fn roll_if_due(&mut self, tables: usize, now: Micros) -> Result<()> {
         let Some(open) = &self.open else { return Ok(()) };
         let size = open.size + self.records.len() as u64;

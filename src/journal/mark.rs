@@ -1,5 +1,5 @@
-//! Reads and writes the mark file, which names the last durable frame of the journal. A frame can only confirm that
-//! earlier frames are durable, so the newest frame needs this file.
+//! Reads and writes the mark file, which names the last durable frame of the journal. Each frame records which earlier
+//! frames were durable, but only this file can show that the newest frame is durable.
 //!
 //! ```text
 //! mark = "driftmrk"                              8   little endian
@@ -26,7 +26,7 @@ const LENGTH: usize = 36;
 pub(super) struct Mark {
     /// The sequence of the last durable frame.
     pub(super) sequence: u64,
-    /// The segment that holds this frame, named by its first sequence number.
+    /// The segment that holds that frame, identified by the sequence of the segment's first frame.
     pub(super) segment: u64,
     /// The offset in that segment at which the frame ends.
     pub(super) end: u64,

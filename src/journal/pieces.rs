@@ -87,7 +87,7 @@ impl Piece {
         self.rows.is_empty() && self.marks.is_empty()
     }
 
-    /// Returns the position after this piece: its last mark, plus the number of changes that follow the mark.
+    /// Returns the position after this piece: the position of its last mark, advanced by the changes after that mark.
     pub(super) fn end(&self, batch: &Batch) -> Position {
         let mark = batch.marks()[self.marks.clone()].last();
         let (at, changes) = mark.map_or((&self.base, self.rows.start), |mark| (&mark.upto, mark.changes));

@@ -55,8 +55,8 @@ pub enum Fetched {
     Note(Note),
     /// The reader has reached the current end of the journal.
     End,
-    /// There is nothing more to read, and the last write is incomplete. This can happen only after the frame
-    /// [`super::Writer::durable`].
+    /// There is nothing more to read, and the last write is incomplete. This happens only if the reader goes beyond the
+    /// last durable frame ([`super::Writer::durable`]).
     Torn(TornTail),
 }
 
@@ -88,7 +88,7 @@ pub struct Reader {
     /// The offset in `records` at which the last returned record begins.
     record: usize,
     run: Option<Run>,
-    /// The partition of the last returned run, and its position before that run.
+    /// The partition of the last returned run, and that partition's position before the run. `rewind` restores it.
     before: Option<(PartitionId, Option<Position>)>,
     /// Whether the next record is the first one of a segment.
     begins: bool,
@@ -172,8 +172,8 @@ impl Reader {
         self.next - 1
     }
 
-    /// Returns the sequence of the first frame that this reader has not returned completely. A [`super::Cursor`] saves
-    /// this sequence, so that reading can continue after a restart.
+    /// Returns the sequence of the first frame that still has unread records. A [`super::Cursor`] saves this sequence,
+    /// so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
         if self.is_idle() { self.next } else { self.next - 1 }
     }
@@ -277,7 +277,7 @@ impl Reader {
         }
     }
 
-    /// Returns the salt of the segment that holds the last frame. Skips an empty segment, which a writer may replace.
+    /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
     pub(super) fn salt(&self) -> Salt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
         let own = self.segment.as_ref().map(Segment::head).filter(|head| head.first < self.next);

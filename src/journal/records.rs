@@ -13,7 +13,7 @@ use super::pieces::Piece;
 use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 
-/// LIMIT: how many tables a segment can define. A batch cannot name more either.
+/// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
 pub(super) const TABLES_MAX: usize = u16::MAX as usize;
 /// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
 const SNAPSHOTS_MAX: usize = 1000;
@@ -50,8 +50,8 @@ pub enum Note {
         at: Micros,
         /// Whether all pages of the snapshot were written. If not, the snapshot was given up.
         whole: bool,
-        /// The source position at which the snapshot is consistent. Apply the changes up to this position to the pages
-        /// to get the source's state there. Empty if the snapshot was given up.
+        /// The source position at which the snapshot is consistent. The pages, plus the changes up to this position,
+        /// give the source's state there. Empty if the snapshot was given up.
         head: Checkpoint,
     },
     /// driftless allowed the source to discard its history up to these positions.
@@ -167,8 +167,8 @@ impl Tables {
     }
 }
 
-/// Appends `piece`, a part of `batch`, to `out` as one run, or as one page of `snapshot`. Defines the tables that the
-/// segment does not have yet, and extends `span` by the commit times.
+/// Appends `piece`, a part of `batch`, to `out`: as a page if `snapshot` is set, otherwise as a run. Includes a
+/// definition of each table that is new to the segment. Widens `span` to cover the piece's commit times.
 ///
 /// # Errors
 /// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.

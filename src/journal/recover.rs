@@ -1,9 +1,9 @@
 //! Prepares a journal for a new writer: finds out how far it reaches, and cuts off what a crash left.
 //!
 //! Invariants: recovery makes the end of the journal durable before any reader or writer relies on it. Recovery cuts
-//! off only data that was never durable, or damage at the end if the caller can get that data again. It reads only the
-//! newest segment that has frames, because every segment begins with the positions of all partitions. Damage in older
-//! segments is left for readers to report.
+//! off data that was never durable. It cuts off a damaged end only if the caller can get that data again. It reads only
+//! the newest segment that has frames, because every segment begins with the positions of all partitions. Readers
+//! report damage in older segments.
 
 use std::sync::Arc;
 
@@ -25,9 +25,8 @@ pub struct Recovered {
     pub oldest: u64,
     /// The sequence of the last frame; 0 if there is none.
     pub last: u64,
-    /// The position that each partition has reached. Normally the mark file shows whether frames are missing at the
-    /// journal's end. If a power loss destroyed that file, only these positions can show it: frames are missing if the
-    /// source has released a later position.
+    /// The position that each partition has reached. If the source has released a later position, the journal has lost
+    /// its newest frames. Normally the mark file reveals such a loss too, but a power loss can destroy that file.
     pub reached: Checkpoint,
     /// The interrupted write that recovery has removed from the end. That data was never durable.
     pub cut: Option<TornTail>,

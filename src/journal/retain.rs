@@ -23,11 +23,11 @@ pub struct Retention {
     pub bytes: u64,
     /// The age at which segments are removed, in microseconds.
     pub age: Micros,
-    /// Which data retention may remove when the journal exceeds `bytes`, even though snapshots or readers need it.
+    /// What retention may evict if the journal exceeds `bytes`, even though snapshots or readers still need it.
     pub outrun: Eviction,
 }
 
-/// Which needed data retention may remove to stay within the size limit.
+/// What retention may remove to meet the size limit, even though snapshots or readers still need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
     /// Remove no needed data. The journal may grow beyond its size limit.
@@ -38,12 +38,12 @@ pub enum Eviction {
     All,
 }
 
-/// A reader or a snapshot that needs segments which are too old or exceed the size limit.
+/// A reader or a snapshot that still needs segments which the age limit or the size limit would remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// The registered reader with this name.
     Reader(String),
-    /// The snapshot with this number, which is needed to restore some of the states within [`Retention::age`].
+    /// The snapshot with this number. A restore to some time within [`Retention::age`] needs this snapshot.
     Snapshot(u64),
 }
 
@@ -157,8 +157,8 @@ impl Writer {
         Ok(partitions.into_iter().filter(|partition| reached.names(partition) && had_ended(partition)).collect())
     }
 
-    /// Returns how many bytes can be added before retention must remove something that a registered reader or the
-    /// newest complete snapshot needs.
+    /// Returns the size limit minus the size of the segments that are still needed, in bytes. Only registered readers
+    /// and the newest complete snapshot count as needing segments.
     ///
     /// # Errors
     /// Config, when the disk fails.
@@ -213,7 +213,7 @@ fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
     snapshots.iter().rev().find(|snapshot| snapshot.ended != 0).or(snapshots.last())
 }
 
-/// Returns the snapshot that restores the state at `instant`, or the oldest snapshot if none is old enough.
+/// Returns the newest snapshot that was complete at `instant`. If there is none, returns the oldest snapshot.
 fn as_of(snapshots: &[Snapshot], instant: Micros) -> Option<&Snapshot> {
     let old = |snapshot: &&Snapshot| snapshot.ended != 0 && snapshot.ended_at <= instant;
     snapshots.iter().rev().find(old).or(snapshots.first())

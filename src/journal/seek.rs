@@ -210,10 +210,10 @@ impl Reader {
     }
 }
 
-/// Returns whether a consumer at the checkpoint `from` would miss changes if it started at a given segment. `reached`
-/// is the checkpoint at the segment's start, and `end` the checkpoint at the journal's end. Ignores an ended partition
-/// that neither `from` nor `end` lists. That is safe, because the journal forgets a partition only when no frame
-/// mentions it any more.
+/// Returns whether a segment begins after a consumer's checkpoint `from`, so that a start there would skip changes.
+/// `reached` is the checkpoint at the segment's start, and `end` the checkpoint at the journal's end. An ended
+/// partition does not count if both `from` and `end` have forgotten it. That is safe, because the journal forgets a
+/// partition only when no frame mentions it any more.
 fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
     reached.iter().any(|(partition, position)| {
         let is_forgotten = *position == Position::End && !from.names(partition) && !end.names(partition);
@@ -261,8 +261,8 @@ pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
 pub type Alias = (PartitionId, Position, Position);
 
 /// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
-/// source directly: between transactions, a source may report different positions to each reader. Reads the journal
-/// only up to the first mark after each position, and no frame after `through`.
+/// source directly: between transactions, a source may report different positions to each reader. The search stops at
+/// the first mark after each position, or at the latest after the frame `through`.
 ///
 /// # Errors
 /// As [`Reader::at_checkpoint`].
@@ -299,7 +299,7 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
     Ok(found)
 }
 
-/// Returns whether the journal has no gap after the frame `from`. Then every later state can be restored from there.
+/// Returns whether the journal has no gap after the frame `from`. If so, a restore can replay all later changes.
 ///
 /// # Errors
 /// Corrupt, when the beginning of a segment is damaged; Config, when the folder cannot be read.

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
-/// LIMIT: how many bytes are read at a time when only the heads of frames are needed. The heads are usually far apart.
+/// LIMIT: bytes in one read if the reader needs only the heads of frames. Small, because heads are usually far apart.
 const SKIM: usize = 4 << 10;
 
 /// What a reader finds at an offset of a segment.
@@ -187,7 +187,7 @@ impl Segment {
         Ok(Found::Torn(length.saturating_sub(self.at)))
     }
 
-    /// Returns the error for a next segment that begins at the wrong frame, `first`.
+    /// Returns the error to report if the next segment begins at the frame `first` instead of the expected frame.
     fn discontinuity(&self, disk: &dyn Disk, first: u64) -> Error {
         let next = self.next;
         if segments(disk).is_ok_and(|all| !all.contains(&self.head().first)) {

@@ -42,7 +42,7 @@ pub enum OnDamage {
 
 /// Settings of a writer.
 pub struct Options {
-    /// What the journal is captured from: the name of the source's backend. A folder with another lineage is refused.
+    /// The name of the source's backend. The writer refuses a folder whose journal has another lineage.
     pub lineage: String,
     /// Size at which a segment is closed, in bytes.
     pub segment_bytes: u64,
@@ -173,8 +173,8 @@ impl Writer {
         self.front().page(snapshot, batch, now)
     }
 
-    /// Ends `snapshot`. Set `whole` if all its pages were appended and it is consistent at `head`. Otherwise the writer
-    /// abandons the snapshot.
+    /// Ends `snapshot`. `whole` says that the journal has all pages and that the snapshot is consistent at `head`. If
+    /// `whole` is false, the writer abandons the snapshot.
     ///
     /// # Errors
     /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
@@ -262,8 +262,8 @@ impl Writer {
         Ok(self.durable())
     }
 
-    /// Collects all waiting frames into a group, which [`Writer::put`] can make durable while callers append more.
-    /// Collects nothing while an earlier group is not durable. Returns the last sequence that is collected or durable.
+    /// Moves all waiting frames into a group for [`Writer::put`] to write. Callers can append more in the meantime.
+    /// Does nothing while an earlier group is not durable. Returns the last sequence that is in a group or durable.
     pub fn take(&self) -> u64 {
         let mut back = self.back();
         self.fetch(&mut back);

@@ -8,9 +8,8 @@
 //! transactions. A change between two marks gets its position in one of three ways:
 //!
 //! - [`Steps::Ordinal`]: the previous mark, plus the number of changes since that mark.
-//! - [`Steps::Key`], for a snapshot, where a second read need not return the same rows: the change's own key.
-//! - [`Steps::Cursor`], for a snapshot in another order: another encoding of the key, whose bytes grow in the order of
-//!   the scan.
+//! - [`Steps::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
+//! - [`Steps::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
 //!
 //! Changes after the last mark belong to a source transaction that is still open. A sink may stage them, but must not
 //! commit them as if they were complete.
@@ -137,9 +136,8 @@ pub enum Steps {
     Ordinal,
     /// The key of the change. For scans in key order.
     Key,
-    /// The change's cursor: bytes, stored beside the key, that grow in the order of the scan; see
-    /// [`Batch::push_scanned`]. For stores that cannot scan in bytewise key order, such as PostgreSQL with signed
-    /// numbers.
+    /// The change's cursor: an encoding of its key that sorts in scan order; see [`Batch::push_scanned`]. For stores
+    /// whose scan order is not the byte order of the keys, such as PostgreSQL with signed numbers as keys.
     Cursor,
 }
 
@@ -149,8 +147,8 @@ pub struct Buffers {
     arena: Vec<u8>,
     changes: Vec<Change>,
     marks: Vec<Mark>,
-    /// The index and the original position of each mark that was moved forward. [`Batch::mark`] moves the last mark,
-    /// instead of adding a mark, if no change came in between. The original position is where a transaction ended.
+    /// If no change has come since the last mark, [`Batch::mark`] moves that mark forward instead of adding a new mark.
+    /// For each moved mark, this list keeps the index and the original position, where a transaction ended.
     ends: Vec<(usize, Position)>,
     tables: Vec<Arc<Table>>,
 }
@@ -288,8 +286,8 @@ impl Batch {
         }
     }
 
-    /// Returns where the last source transaction before a mark ended. `mark` is an index into [`Batch::marks`]. Usually
-    /// the result is the mark's position. It is earlier if the source then went idle and the mark was moved forward.
+    /// Returns the end of the last source transaction up to the mark with the index `mark` in [`Batch::marks`]. Usually
+    /// that is the mark's own position. It is earlier if an idle source has moved the mark forward.
     pub fn end_before(&self, mark: usize) -> &Position {
         let ends = &self.buffers.ends;
         let moved = ends.binary_search_by_key(&mark, |(moved, _)| *moved);
@@ -379,8 +377,8 @@ impl Batch {
         (0..self.len()).map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] the position counts from the
-    /// previous mark, even for the last change of a transaction.
+    /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] that is always the previous mark
+    /// plus a count of changes. Even the last change of a transaction does not get the position of the next mark.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
             Steps::Key => Position::at(self.row(index).key),

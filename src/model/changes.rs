@@ -55,7 +55,7 @@ impl Changes {
         self.picks[index] = Pick { fresh, ..self.picked(batch, change) };
     }
 
-    /// Replaces the operation and body of the change at `index`, after a body was translated or a patch completed.
+    /// Replaces the operation and body of the change at `index`, for example with a body converted for the sink.
     pub fn rewrite(&mut self, index: usize, op: Op, body: &[u8]) {
         let span = Span::append(&mut self.arena, body);
         let pick = &mut self.picks[index];

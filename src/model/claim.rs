@@ -63,8 +63,8 @@ pub struct Claim {
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
     /// since, the claim fails with [`crate::error::Fault::Fenced`].
     pub seen_epoch: Option<u64>,
-    /// The number of the lane's last commit, as `Sink::inspect` returned it. Set it to claim the lane only if the
-    /// current owner is idle: if the lane has a newer commit, the claim fails with [`crate::error::Fault::Transient`].
+    /// The number of the lane's last commit, as `Sink::inspect` returned it. If this is set and the lane has a newer
+    /// commit, the claim fails with [`crate::error::Fault::Transient`]. So the claim replaces only an idle owner.
     pub seen_commit: Option<u64>,
     /// Whether the destination held data that this stream did not write (`force: true`). If so, keys that are not in
     /// the source may belong to another program. After one claim has set this flag, it stays set in the sink's record.

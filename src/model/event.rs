@@ -14,7 +14,7 @@ pub struct Event {
     pub id: Uuid,
     /// The event's type, such as `user.login`.
     pub kind: String,
-    /// The session under which the backend files the event; `None` for an event outside a session.
+    /// The id of the session under which the backend stores the event; `None` for an event outside a session.
     pub session: Option<String>,
     /// The event's fields.
     pub fields: Map<String, Value>,

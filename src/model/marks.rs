@@ -8,17 +8,17 @@
 //! | `!snapshot/<n>` | generation *n* is pinned in this lane; `End`: its walk over the source is finished |
 //! | `!snapshot/<n>/<range>` | position of that walk in a range; removed when the walk is finished |
 //! | `!sweep/<n>`, `!sweep/<n>/<range>` | the same for the resync's walk over the sink, which removes extra rows |
-//! | `!clone/<n>`, `!clone/<n>/<range>` | the same as `!snapshot` for a copy without a pin |
-//! | `!settled/<n>` | `End`: the sink was consistent once in this generation, and is so at every later checkpoint |
+//! | `!clone/<n>`, `!clone/<n>/<range>` | the same as `!snapshot` for `clone`, which does not pin the source |
+//! | `!settled/<n>` | `End`: the sink has become consistent in generation *n*, and stays so at later checkpoints |
 //! | `!loaded` | `End`: a complete copy was made once, so a new generation resyncs |
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
 //! | `!table/` | `End`: every table of the copy has a `!table/<id>` mark |
-//! | `!table/<id>` | a table of the copy; the position is its definition's fingerprint, or `End` if unknown |
-//! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some may still have its end |
+//! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
+//! | `!over/<partition>` | `End`: the lanes are forgetting this closed partition; some lanes may still list it |
 //! | `!replaced` | `End`: the sink found that its data does not match these positions |
-//! | `!cloned/<scope>/<keys>` | `End`: digest of the keys that a finished copy without a pin left in the sink |
+//! | `!cloned/<scope>/<keys>` | `End`: digest of the keys that a finished `clone` left in the sink |
 //! | `!heartbeat/<server>` | time at which this server's newest heartbeat in the source expires |
-//! | `!source/<hash>` | `End`: identity of the copied source; only if the copied data does not contain it |
+//! | `!source/<hash>` | `End`: identity of the source; absent if the copied data already identifies its source |
 //!
 //! Each lane has its own `!snapshot/<n>`, which shows that the lane is pinned. The lane's position cannot show that: it
 //! may be `Start` before and after the pin.
@@ -27,8 +27,8 @@ use std::fmt;
 
 use crate::model::{Checkpoint, PartitionId, Position};
 
-/// Identifies a walk: a scan of one store from end to end. Each variant holds a number, which counts the generations
-/// (the first copy and each resync) or the runs of `clone`.
+/// Identifies a walk: a scan of one store from end to end. `Snapshot` and `Sweep` hold the number of their generation
+/// (a first copy or a resync). `Clone` holds the number of the `clone` run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkId {
     /// The scan of the source in a first copy or a resync.
@@ -91,7 +91,7 @@ impl WalkId {
         })
     }
 
-    /// Returns the number of the walk's generation or `clone`.
+    /// Returns the generation number, or the number of the `clone` run.
     pub fn number(self) -> u64 {
         match self {
             Self::Snapshot(number) | Self::Sweep(number) | Self::Clone(number) => number,

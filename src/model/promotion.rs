@@ -3,8 +3,8 @@
 //!
 //! The mark is stored as an ordinary stream record under a reserved name, so every sink can store it. The record's
 //! scope holds the time and the result of the promotion. If the cluster later moves to another store, the mark *ends*,
-//! and the first store can become a copy again. driftless also ignores a destination's mark if the source was promoted
-//! later.
+//! and the marked store can become a copy again. driftless also ignores a destination's mark if the source has a newer
+//! promotion.
 
 use crate::model::{Micros, Scope, StreamId, StreamRecord};
 
@@ -24,8 +24,8 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// Returns a mark that is no longer in force, so that driftless may write to the store again. `at` is the time of
-    /// the latest known promotion, usually of the store to which the cluster has moved.
+    /// Creates an ended mark, which lets driftless write to the store again. `at` is the time of the latest known
+    /// promotion. Usually that promotion has moved the cluster to another store.
     pub fn ended(at: Micros) -> Self {
         Self { at, receipt: String::new() }
     }

@@ -28,7 +28,7 @@ impl Slice {
         Self::of(table, key, self.count) == self
     }
 
-    /// Returns the name of this slice's stream in the pipeline `pipeline`. No configured name contains `@`.
+    /// Returns the name of this slice's stream: `<pipeline>@<index>`. A pipeline's own name never contains `@`.
     pub fn stream(self, pipeline: &str) -> String {
         format!("{pipeline}@{}", self.index)
     }

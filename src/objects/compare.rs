@@ -1,4 +1,4 @@
-//! Pairs the listings of both sides, in memory that does not grow with their length.
+//! Matches the source's objects with the destination's by name. Memory use does not grow with the number of objects.
 
 use std::collections::VecDeque;
 

@@ -47,7 +47,7 @@ impl Folder {
         Self { root: root.to_owned(), layout }
     }
 
-    /// Runs `work` on a thread that may block. `work` gets the path of `name`. Errors read "cannot `verb` …".
+    /// Calls `work` with the path of `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
     pub(super) fn blocking<T: Send + 'static>(
         &self,
         verb: &str,
@@ -93,7 +93,7 @@ impl Folder {
         Ok(names.into_sorted_vec())
     }
 
-    /// Returns the next objects of a listing, and the name after which it continues.
+    /// Returns one page of a listing. If more pages may follow, also returns the `after` for the next call.
     fn page(&self, prefix: &str, after: &str) -> io::Result<(Vec<Object>, Option<String>)> {
         let names = self.names(prefix, after)?;
         let more = names.last().filter(|_| names.len() == PAGE).cloned();
@@ -128,7 +128,7 @@ impl Folder {
         self.root.join(UNFINISHED).join(id)
     }
 
-    /// Fails if the subfolder that [`Objects::make`] creates is missing. Then the file system was probably unmounted.
+    /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
     pub(super) fn require_made(&self) -> io::Result<()> {
         let gone =
             "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";

@@ -50,8 +50,8 @@ impl Layout {
     }
 
     /// Returns the *group* of `name`: `<session>.` for recordings, otherwise the whole name. All stores list groups in
-    /// the same order. Within a group the order can differ: names in Azure lack `.tar`, so there the recording comes
-    /// before the session's other files.
+    /// the same order. The order within a group can differ. For example, Azure stores a recording without `.tar`, and
+    /// so lists it before the session's other files.
     pub fn group(self, name: &str) -> &str {
         match name.find('.') {
             Some(dot) if self == Self::Recordings => &name[..=dot],

@@ -27,7 +27,7 @@ use crate::objects::store::{Object, Objects as _};
 const CHUNK: u64 = 1 << 20;
 /// How many bytes at the end of a copy must equal the source. That covers several events, each with a unique id.
 const OVERLAP: u64 = 4 << 10;
-/// LIMIT: copies of one file. A file that forks more often counts as different.
+/// LIMIT: how many copies one log file may have. If all of them have forked, a pass reports the file as different.
 const MAX_FORKS: usize = 10;
 /// LIMIT: after this time a pass checks a copy again, even if the source's file is unchanged.
 const RECHECK_AFTER: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ impl Logs {
         Self { source, sink, equal: HashMap::new(), emptied: Instant::now() }
     }
 
-    /// Returns the source's files that can be copied, and counts all of them.
+    /// Lists the source's files, and counts each in `tally`. Returns only the files that driftless can copy.
     async fn files(&self, tally: &mut Tally) -> Result<Vec<Object>> {
         let mut files: Vec<Object> = self.source.list("", "").try_collect().await?;
         files.retain(|file| tally.needs_copy(file, None));
@@ -154,7 +154,7 @@ fn next_lines(source: &File, copied: u64, size: u64) -> io::Result<Step> {
     Ok(Step::Append(lines))
 }
 
-/// Compares `copy` with `source`. Checks only the last `overlap` bytes that both files have.
+/// Returns whether `copy` has forked, or else which lines it lacks. Compares only the last `overlap` shared bytes.
 fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<Step> {
     let copied = copy.metadata()?.len();
     let end = copied.min(source.metadata()?.len());

@@ -105,7 +105,7 @@ impl Copies {
         }
     }
 
-    /// Returns the name of the object before the first running or failed copy. A new pass resumes after that object.
+    /// Returns the name after which a new pass must resume: the last object before any running or failed copy.
     fn before_unfinished(&self) -> Option<&String> {
         let failed = self.failed.as_ref().map(|(number, before, _)| (number, before));
         self.open.first_key_value().into_iter().chain(failed).min().map(|(_, before)| before)

@@ -15,8 +15,8 @@ pub const TYPE: &str = "objects";
 
 const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
 
-/// The known options of a URI: driftless uses them, or they do not affect a copy. driftless tells the user that it
-/// ignores any other option.
+/// The URI options that driftless either uses or can safely ignore. For any other option, driftless tells the user that
+/// the option is ignored.
 const OPTIONS: [&str; 13] = [
     "complete_initiators",
     "credentialsPath",

@@ -39,9 +39,9 @@ pub struct Upload {
 
 /// The objects of one side.
 pub trait Objects: Send + Sync {
-    /// Lists the objects of the side's layout whose names begin with `prefix` and come after `after`. The listing is
-    /// sorted by [`crate::objects::layout::Layout::group`]. Names before `after` may also appear, if they are in the
-    /// same group as `after`. Fails with [`crate::error::Fault::Refused`] if the store does not exist.
+    /// Lists the objects whose names fit the layout, begin with `prefix` and come after `after`. The listing is sorted
+    /// by [`crate::objects::layout::Layout::group`]. It may also include earlier names from the same group as `after`.
+    /// Fails with [`crate::error::Fault::Refused`] if the store does not exist.
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>>;
 
     /// Reads exactly these bytes of a listed object. Fails if the object has changed since the listing.

@@ -27,7 +27,7 @@ use crate::objects::store::{Object, Objects, Upload, find};
 const PART_SIZE: u64 = 8 << 20;
 /// LIMIT: S3 and GCS take this many parts for one object. An object above 78 GiB gets larger parts.
 const MAX_PARTS: u64 = 10_000;
-/// LIMIT: parts of one object in flight. Other objects get the rest of the memory.
+/// LIMIT: how many parts of one object are copied at a time. This leaves memory for other objects.
 const PARTS_AT_ONCE: usize = 4;
 /// Pause between two checks whether another pass has finished an object.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,7 +61,7 @@ impl Budget {
         Self { memory: Semaphore::new(kibibytes as usize), kibibytes, rate, next_read: Mutex::new(Instant::now()) }
     }
 
-    /// Waits until `bytes` may be read. If `bytes` exceeds the memory limit, takes the whole limit.
+    /// Reserves `bytes` of memory, or all memory if `bytes` exceeds the limit. Then waits for the rate limit.
     async fn take(&self, bytes: u64) -> SemaphorePermit<'_> {
         let needed = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(self.kibibytes);
         let permit = self.memory.acquire_many(needed).await.expect("the semaphore is never closed");
@@ -203,7 +203,7 @@ impl Copier {
         Ok(completed?.then(|| done.into_iter().map(|part| part.checksum).collect()))
     }
 
-    /// Returns the recorded upload of an object with its finished parts, or begins a new one.
+    /// Resumes the upload that the file `record` describes, or begins a new upload. Also returns the finished parts.
     async fn resume(&self, object: &Object, record: &Path) -> Result<(Upload, Vec<Part>)> {
         let upload = |id| Upload { name: object.name.clone(), id };
         let text = std::fs::read_to_string(record).unwrap_or_default();

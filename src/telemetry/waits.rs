@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// LIMIT: how long a wait lasts before it is logged. In the first minute, the log line repeats at this interval.
 const LOG_AFTER: Duration = Duration::from_secs(10);
-/// LIMIT: how often the log repeats a wait after the first minute. A wait that lasts a day must not fill the log.
+/// LIMIT: interval between log lines about a wait that is over a minute old. A day's wait must not fill the log.
 const LATE_INTERVAL: Duration = Duration::from_secs(60);
 
 tokio::task_local! {

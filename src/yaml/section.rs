@@ -125,9 +125,9 @@ impl<'a> Section<'a> {
         expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
     }
 
-    /// Reads the value of `key` with `parse`, which returns `None` for an invalid value. `parse` takes text. A value of
-    /// another type is converted to text if `is_allowed` accepts it, and is an error otherwise. `expected` describes a
-    /// valid value, for errors.
+    /// Reads the value of `key` as text, and passes it to `parse`, which returns `None` if it is invalid. `is_allowed`
+    /// says which other YAML types, such as numbers, to convert to text. Any remaining type is an error. `expected`
+    /// describes a valid value, for errors.
     fn parsed<T>(
         &self,
         key: &'static str,
@@ -237,7 +237,7 @@ impl<'a> Section<'a> {
         if is_audit { Err(self.wrong("layout", what)) } else { Ok(layout) }
     }
 
-    /// Reads the key `layout`. Also returns whether it is `audit`, which backends treat as a raw table.
+    /// Reads the key `layout`. Returns the layout, and whether the value is `audit`. `audit` gives [`Layout::Raw`].
     pub(crate) fn layout_or_audit(&self) -> Result<(Layout, bool)> {
         let words =
             [("teleport", (Layout::Teleport, false)), ("raw", (Layout::Raw, false)), ("audit", (Layout::Raw, true))];

@@ -86,7 +86,7 @@ pub(crate) fn parse(file: &str, text: &str) -> Result<Node> {
     })
 }
 
-/// Describes a parser error in one sentence. Replaces messages of the parser that may quote a value of the file.
+/// Describes a parser error in one sentence. Avoids the parser's own message where that could reveal a value.
 fn sentence(error: &YamlError) -> String {
     match error {
         YamlError::DuplicateMappingKey { key: Some(key), .. } => {

@@ -5,10 +5,11 @@
 //! the rest: what a claim changes, which stream may write to a [`Target`], which commit comes next, and when to try
 //! again.
 //!
-//! Invariant: a claim's transaction fails if another process has changed anything that the [`Takeover`] is based on:
+//! Invariant: a claim reads the records, decides on a [`Takeover`], and writes it in one transaction. That transaction
+//! fails if another process has changed any of these since the read:
 //! - the record of the stream, which each claim writes;
 //! - the records of the other streams, when a stream begins;
-//! - the lane's commit number, if the claim requires that the lane's current owner is idle;
+//! - the lane's commit number, if the claim may take the lane only from an idle owner;
 //! - the epochs and commit numbers of all lanes, if the claim divides the keys among new lanes.
 //!
 //! After such a failure, the claim reads the records again and decides again.
@@ -27,8 +28,8 @@ use crate::model::{Claim, Finding, LaneRecord, Layout, Slice, StreamId, StreamRe
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
-/// LIMIT: how often a claim or a removal is tried while other processes keep changing the record. After that, the
-/// caller must back off.
+/// LIMIT: attempts to claim a lane or to remove a stream, while other processes keep changing the stream's record.
+/// After that, the caller must back off.
 const TRIES: u32 = 30;
 /// LIMIT: the shortest and the longest pause before a retry, after a conflict with another process.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
@@ -62,9 +63,10 @@ pub struct StoredStream<O> {
 
 /// The other streams that write to the same table or prefix.
 pub struct Neighbours<P> {
-    /// The name of each stream, and whether it began with `force`.
+    /// The name of each stream, and whether the operator started that stream with the option `force`.
     pub streams: Vec<(String, bool)>,
-    /// A value that changes when another stream begins. The first claim of a stream fails if the value has changed.
+    /// A token to detect that `streams` is out of date: it changes when another stream begins. A new stream's first
+    /// claim fails if the token has changed since it was read.
     pub proof: P,
 }
 
@@ -96,8 +98,8 @@ pub trait Records: Send + Sync + 'static {
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
     /// Claims a lane: applies `takeover` to the records, in one transaction. `stored` holds the records as they were
-    /// read. `proof` is the [`Neighbours::proof`] of a new stream; it is `None` if the stream exists or begins with
-    /// `force`. Returns the claimed lane, or `None` if another process has changed a record since it was read.
+    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new stream that does not use the option `force`.
+    /// Returns the claimed lane, or `None` if another process has changed a record since it was read.
     fn claim(
         self: &Arc<Self>,
         claim: &Claim,

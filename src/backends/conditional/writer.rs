@@ -131,8 +131,8 @@ impl<R: Records> Writer for ConditionalWriter<R> {
 }
 
 impl<R: Records> Shared<R> {
-    /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit; if they are
-    /// `None`, only reads the lane's state. `before` tells whether the previous commit was applied.
+    /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit. If they are
+    /// `None`, sends nothing and only reads the lane's state. `before` reports the previous commit's outcome.
     async fn send_until_done(
         &self,
         commit: &Commit,

@@ -28,8 +28,8 @@ use crate::model::{Backend, Item, Layout, Micros, Row};
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
 
-/// LIMIT: if source and sink have the same backend, a body of up to this many bytes always fits. Its size is not
-/// checked.
+/// LIMIT: if source and sink have the same backend, driftless assumes that the sink accepts a body of up to this many
+/// bytes, and skips the size check.
 const SMALL_BODY: usize = 64 << 10;
 
 /// The year 2191, in nanoseconds since the Unix epoch. If one side is etcd, all expiries after this time count as
@@ -100,8 +100,8 @@ pub(crate) trait Codec: Bodies {
         0
     }
 
-    /// Whether a sink of this backend may have to leave out the item in `row`. This is a quick check, for a row of any
-    /// backend. If it returns true, the caller decodes the item and calls [`Codec::left_out`].
+    /// A quick check of `row`, which may come from any backend. Returns false if a sink of this backend certainly
+    /// accepts the row. If it returns true, the caller decodes the item and calls [`Codec::left_out`].
     fn may_leave_out(&self, _row: Row<'_>) -> bool {
         false
     }
@@ -111,8 +111,8 @@ pub(crate) trait Codec: Bodies {
         Ok(None)
     }
 
-    /// Returns how many nanoseconds earlier than the source's `row` the sink's copy may expire, in addition to
-    /// [`Codec::slack`]. Above 0 only if the source can extend an expiry without reporting a change.
+    /// Returns how many nanoseconds too early the sink's copy of `row` may expire, in addition to [`Codec::slack`].
+    /// Above 0 only if the source can extend an expiry without reporting a change.
     fn expiry_lag(&self, _row: Row<'_>) -> Result<i128> {
         Ok(0)
     }
@@ -121,8 +121,8 @@ pub(crate) trait Codec: Bodies {
     fn holds_revision(&self, revision: &[u8]) -> bool;
 
     /// Whether each stream from this backend sees only a slice of the keys, such as one partition of a topic. Such a
-    /// stream identifies its source by the store's id. It cannot use the Teleport cluster's id, because only one slice
-    /// holds the key with that id.
+    /// stream identifies its source by the store's id, not by the Teleport cluster's id. The reason: the cluster's id
+    /// is stored under one key, which only one slice has.
     fn is_sliced(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
 //! Converts the items of Teleport's audit table to events and back. Pure.
 //!
-//! An item's key is `SessionID` and `EventIndex`, but an event is identified by its time and a UUID. Invariant: an
-//! event that is copied into this table and back keeps its id. An item that is copied to another backend and back keeps
-//! its key. So a copy in the reverse direction recognizes the events that its destination already has.
+//! DynamoDB identifies an item by its key: `SessionID` and `EventIndex`. driftless identifies an event by its time and
+//! its id, a UUID. Invariant: a round trip through another backend changes neither an event's id nor an item's key. So
+//! a copy in the reverse direction recognizes the events that its destination already has.
 //!
 //! | the event | its key | its id |
 //! |---|---|---|
@@ -10,7 +10,7 @@
 //! | was first written here | the session, and its index | the index, and a hash of the key |
 //! | was first written elsewhere | the session, and a hash of the id | in the attribute [`ORIGIN`] |
 //!
-//! In the last case the event's own index cannot be the key, because several events of a session may share it.
+//! In the last case the key cannot use the event's own index: several events of a session may have the same index.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ const FIELDS: &str = "FieldsMap";
 /// item. Teleport ignores this attribute.
 const ORIGIN: &str = "DriftlessOrigin";
 
-/// Namespace of the hashes in ids and indexes.
+/// The UUID namespace for the hashes from which driftless derives event ids and `EventIndex` values.
 const HASHES: Uuid = Uuid::from_u128(0x4c0e_6b1a_52d7_4e89_a3f4_7d19_c8b2_065e);
 /// The lowest `EventIndex` that driftless derives from a hash. All such indexes are below 2^53, so they stay exact in a
 /// client that reads numbers as floats. Teleport's own indexes lie outside this range: they are small numbers, or far
@@ -164,8 +164,8 @@ fn key_of(session: Option<&str>, id: Uuid) -> (String, i64) {
     session.map_or_else(|| (id.to_string(), 0), |session| (session.to_owned(), index_of(session, id)))
 }
 
-/// Derives an event's session and id from its item's key, `partition` and `index`. If the event has no session,
-/// Teleport uses a made-up UUID as the partition key, and that UUID becomes the id.
+/// Derives an event's session and id from the two parts of its item's key: `partition` and `index`. If the event has no
+/// session, Teleport uses a made-up UUID as the partition key, and that UUID becomes the id.
 fn identify(partition: &str, index: i64, fields: &Map<String, Value>) -> (Option<String>, Uuid) {
     match Uuid::try_parse(partition) {
         Ok(id) if index == 0 && Event::sid(fields) != Some(partition) && id.to_string() == partition => (None, id),

@@ -1,5 +1,5 @@
-//! Encodes the attributes of an item as the body of a row, and decodes them. The body leaves out the attributes of the
-//! key and those of DynamoDB's own replication. Equal content has equal bytes.
+//! Encodes the attributes of an item as the body of a row, and decodes them. The body leaves out the key attributes and
+//! the `aws:rep:*` attributes of global tables. Equal items give equal bytes.
 //!
 //! ```text
 //! u8 version = 1
@@ -36,8 +36,7 @@ pub type Attributes = HashMap<String, AttributeValue>;
 /// because they describe only the source's own replication.
 const OF_REPLICATION: [&str; 3] = ["aws:rep:deleting", "aws:rep:updateregion", "aws:rep:updatetime"];
 
-/// Encodes `attributes` and appends them to `out`. Leaves out the attributes named in `leave`, and those of DynamoDB's
-/// own replication.
+/// Encodes `attributes` and appends them to `out`. Leaves out the attributes in `leave` and in `OF_REPLICATION`.
 pub fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
     out.push(VERSION);
     let is_left = |name: &str| leave.contains(&name) || OF_REPLICATION.contains(&name);

@@ -4,7 +4,7 @@
 //! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
 //! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
 //! name. The claim then replaces all lanes by a new set, called a *division*. The new lanes start at the old frontier.
-//! A mark in their checkpoint records that the table lacks the earlier data.
+//! Their checkpoint gets a mark which says that the data from before that frontier is missing from the table.
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
@@ -23,7 +23,7 @@ use crate::ledger::Takeover;
 use crate::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
-/// data table. `holder` names a removed stream whose reservation of the data table still exists, if any.
+/// data table. If a removed stream has left its reservation of the data table behind, `holder` names that stream.
 pub async fn claim(
     access: &Access,
     claim: &Claim,
@@ -65,7 +65,7 @@ pub async fn claim(
     Ok(Some(Claimed { record, positions, lane: DynamoLane::new(access, claim, &division, takeover.epoch) }))
 }
 
-/// Builds the action that writes the stream's main record, if the record still has the previous version.
+/// Builds the action that writes the stream's main record. The action fails if another process wrote the record first.
 fn main_record(access: &Access, claim: &Claim, stream: &Stream) -> Result<TransactWriteItem> {
     let mut record = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
     for (name, value) in stream.item(claim.stream.as_str()) {
@@ -157,8 +157,8 @@ fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeV
     Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
 }
 
-/// Builds the action that reserves the data table for the pipeline of `stream`. `holder` names a removed stream whose
-/// reservation still exists, if any. The action may take over that reservation.
+/// Builds the action that reserves the data table for the pipeline of `stream`. If a removed stream has left its
+/// reservation behind, `holder` names that stream, and the action takes over the reservation.
 fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let pipeline = Slice::pipeline(stream.as_str());

@@ -54,10 +54,10 @@ struct Inner {
     stream_address: LastAddress,
     reads: RateLimit,
     writes: RateLimit,
-    /// Write units a second that the table allowed when it was last described; `None` if it has no limit.
+    /// The table's write capacity in units a second, from its latest description; `None` if it has no limit.
     write_units: Mutex<Option<i64>>,
-    /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes a key
-    /// rotation.
+    /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes that they
+    /// are being rotated, and retries.
     has_succeeded: OnceLock<()>,
     /// When the service's current outage was first noticed; `None` while the service answers.
     unavailable_since: Mutex<Option<Instant>>,
@@ -107,7 +107,7 @@ impl Access {
         *self.0.write_units.lock().unwrap_or_else(PoisonError::into_inner) = write;
     }
 
-    /// Returns how many write units a second the table allowed when it was last described; `None` if it has no limit.
+    /// Returns the table's write capacity in units a second, from its latest description; `None` if it has no limit.
     pub fn write_units(&self) -> Option<i64> {
         *self.0.write_units.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -235,10 +235,9 @@ impl Access {
         Err(Error::bug("cannot send a request to DynamoDB: no attempt was made"))
     }
 
-    /// Whether to stop retrying because the service seems to be down. `asked` is when the request was sent. True if the
-    /// service was already unavailable then, and the request took at least [`CONNECT_TIMEOUT`] to fail. This check
-    /// helps a process that restarts while the source is down: it can apply its journal without waiting for many
-    /// timeouts.
+    /// Whether to stop retrying a failed request because the service seems to be down. True if the service was already
+    /// unavailable when the request was sent (`asked`), and the request took at least [`CONNECT_TIMEOUT`] to fail. So a
+    /// process that restarts while the source is down can apply its journal without waiting for many timeouts.
     pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
         let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_unavailable {
@@ -281,9 +280,9 @@ const AWS: [&str; 14] = [
     ".api.cloud-aws.adc-e.uk",
 ];
 
-/// Whether the server at `url` can serve streams. AWS serves streams and tables at different addresses: in each region
-/// (`streams.dynamodb.…`, `streams-dynamodb.…`), and behind private endpoints (`vpce-….streams.dynamodb.…`). An
-/// emulator serves both at one address.
+/// Whether the server at `url` can serve DynamoDB streams. An emulator serves tables and streams at one address. AWS
+/// serves streams at separate addresses, such as `streams.dynamodb.…`, `streams-dynamodb.…` or, for a private endpoint,
+/// `vpce-….streams.dynamodb.…`.
 fn has_streams(url: &str) -> bool {
     let host = parts(url).map_or("", |(_, address)| address.split(':').next().unwrap_or_default()).to_ascii_lowercase();
     let is_of_aws = AWS.iter().any(|end| host.ends_with(end));

@@ -23,7 +23,7 @@ use super::shape::{Index, MaxThroughput, Part, Shape};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
 
-/// LIMIT: how long to wait for a new table. It is ready within a minute; with indexes it may take several.
+/// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The first and the longest pause between two checks whether a new table is ready. DynamoDB needs some seconds to
 /// create a table, and an emulator none.
@@ -62,7 +62,7 @@ pub async fn checkpoint_table(access: &Access) -> Result<()> {
 /// Returns the description of the data table, if the table exists.
 ///
 /// # Errors
-/// Config if the table has another key than `shape`.
+/// Config if the table's key differs from the key in `shape`.
 pub async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<Described>> {
     let name = access.table();
     match describe(access, name).await? {
@@ -121,8 +121,8 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
     }
 }
 
-/// Warns if the destination's table expires items that the source keeps. Gives no warning if it cannot read the table's
-/// expiry, because the access policy need not allow that request.
+/// Warns if the destination's table expires items that the source keeps. Does nothing if the table's TTL setting cannot
+/// be read, because the permission to read it is optional.
 async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
     let table = access.table();
     if let Ok(Some(attribute)) = describe::expiry(access).await

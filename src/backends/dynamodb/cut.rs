@@ -1,4 +1,4 @@
-//! Divides Teleport's keys into parts with about the same number of keys, and reads only a few keys for that.
+//! Divides Teleport's keys into parts of about equal size, while reading only a few of the keys.
 //!
 //! DynamoDB cannot count keys without reading their items. A *probe* requests the first keys of a range. It returns
 //! only keys, but costs read units for the whole items. To need few probes, [`cuts`] treats the keys as a prefix tree:
@@ -82,8 +82,8 @@ where
     }
 }
 
-/// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the first key of each part except the
-/// first part. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
+/// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the boundaries: the first key of each
+/// part after the first. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
 pub async fn cuts<F>(
     from: &str,
     end: &str,
@@ -124,7 +124,7 @@ where
 }
 
 /// Returns how many keys `branches` have together. The count of a heavy branch that was not split is only a lower
-/// bound, so this function first raises it to the mean count of the split branches.
+/// bound, so this function first raises that count to the mean count of the split branches.
 fn weigh(branches: &mut [Branch]) -> usize {
     let known: Vec<usize> = branches.iter().filter(|branch| branch.is_split).map(|branch| branch.count).collect();
     let mean = known.iter().sum::<usize>() / known.len().max(1);

@@ -86,7 +86,7 @@ pub async fn expiry(access: &Access) -> Result<Option<String>> {
     Ok(found.filter(|found| found.time_to_live_status().is_some_and(on)).and_then(|found| found.attribute_name))
 }
 
-/// Fails if DynamoDB cannot use the table's KMS key. Such a table does not become ready by waiting.
+/// Fails if DynamoDB cannot use the table's KMS key. Waiting does not help then: an operator must act.
 fn refuse_if_locked(table: &TableDescription) -> Result<()> {
     Err(Error::refused(match table.table_status() {
         Some(TableStatus::InaccessibleEncryptionCredentials) => {
@@ -161,9 +161,9 @@ fn most_of(most: Option<&OnDemandThroughput>) -> MaxThroughput {
     most.map(|most| (set(most.max_read_request_units()), set(most.max_write_request_units()))).unwrap_or_default()
 }
 
-/// Returns the ARNs of a table's replicas, `arn:aws:dynamodb:<region>:<account>:table/<name>`. Only the region differs
-/// from the table's own ARN. Returns no ARNs for a global table of version 2017, because its description does not list
-/// replicas.
+/// Returns the ARNs of a table's replicas, `arn:aws:dynamodb:<region>:<account>:table/<name>`. They differ from the
+/// table's own ARN only in the region. Returns no ARNs for a global table of version 2017, because its description does
+/// not list replicas.
 fn replicas(table: &TableDescription) -> Vec<String> {
     let own: Vec<&str> = table.table_arn().unwrap_or_default().splitn(5, ':').collect();
     let [arn, partition, service, _, rest] = own[..] else { return Vec::new() };

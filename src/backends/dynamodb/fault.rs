@@ -1,9 +1,9 @@
 //! Translates errors of DynamoDB, of the AWS client and of the connection into [`Error`].
 //!
 //! The service's messages can hold keys and values ("the parameter cannot be converted to a numeric value: …"). So our
-//! errors quote only two things from a message: who lacks which permission, and the names of an index and its
-//! attribute. Otherwise they show only the call and the error code. They also omit the AWS client's message about an
-//! unreadable answer. For a connection error they show the innermost cause, which contains no data.
+//! errors normally show only the call and the error code. They quote a message only to say who lacks which permission,
+//! or to name an index and its attribute. They never quote the AWS client's message about an unreadable answer. For a
+//! connection error they show the innermost cause, which contains no data.
 
 use std::error::Error as StdError;
 use std::fmt::Debug;
@@ -85,7 +85,7 @@ pub fn of_reason(reason: &CancellationReason) -> Option<Cause> {
     Some(of_code(code, reason.message().unwrap_or_default()))
 }
 
-/// Returns the cause for an error code of the service, or for the code of a reason in a canceled transaction.
+/// Maps an error code to its cause. The code comes from a failed request, or from an action of a canceled transaction.
 fn of_code(code: &str, message: &str) -> Cause {
     match code {
         "ResourceNotFoundException" | "TableNotFoundException" => Cause::Missing,

@@ -39,8 +39,8 @@ pub fn server_policy(options: &Options) -> Value {
     json!({"Version": "2012-10-17", "Statement": allowed})
 }
 
-/// Returns a statement that allows the `actions` on a table, or on another resource below `table/`. The statement
-/// applies to every account. If no region is configured, it applies to every region, too.
+/// Returns a policy statement that allows `actions` on the resource `table/<table>`: a table or, for example, its
+/// stream. The statement applies to every account. If no region is configured, it applies to every region, too.
 fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
     let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();

@@ -1,8 +1,8 @@
 //! Reads the records of streams from the checkpoint table, see [`super::ledger`].
 //!
-//! A plain read, even a consistent one, may see only some of the items that a commit writes. So a claim first raises
-//! the lane's epoch, which fences off all older commits. Then it reads the lane's own item and the positions in one
-//! transaction.
+//! A read outside a transaction, even a consistent read, may see only a part of a concurrent commit. So a claim first
+//! raises the lane's epoch, which fences off all older commits. Then the claim reads the lane's own item and the
+//! positions in one transaction.
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
@@ -19,7 +19,7 @@ use crate::backoff::jitter;
 use crate::error::Result;
 use crate::model::StreamId;
 
-/// LIMIT: how often a lane is read again because a commit is changing it.
+/// LIMIT: how many times to retry reading a lane's records, if the read conflicts with a commit.
 const TRIES: u32 = 30;
 
 /// Reads everything that is stored about `stream`; `None` if there is nothing.
@@ -94,7 +94,7 @@ pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u1
     Ok((Some(lane), base))
 }
 
-/// Reads the positions of every lane in `stored` again, so that all items of a lane are from one moment.
+/// Rereads each lane in `stored` in a transaction, so that the lane's positions form a consistent snapshot.
 pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut StoredStream<Own>) -> Result<()> {
     for (number, held) in (0..).zip(&mut stored.record.lanes) {
         match lane(access, stream, &stored.own.division, number).await? {

@@ -1,8 +1,8 @@
-//! Reads and writes Teleport's items in bodies. The attributes are `Value`, `Expires`, `Revision` and `Timestamp`.
+//! Converts between Teleport's items and row bodies. The attributes are `Value`, `Expires`, `Revision` and `Timestamp`.
 //!
 //! `Expires` is in whole seconds. If it is missing, null or 0, the item never expires. The AWS library that Teleport
-//! uses writes an empty value as null. A blank revision has no attribute. Any other attribute, such as `ID` from before
-//! there were revisions, is copied but not read. Pure.
+//! uses writes an empty value as null. A blank revision has no attribute. driftless copies any other attribute, such as
+//! the legacy `ID`, but does not interpret it. Pure.
 
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
@@ -56,7 +56,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// LIMIT: DynamoDB never deletes an item whose expiry time is more than this many seconds in the past.
+/// LIMIT: DynamoDB's TTL ignores an expiry time that is more than this many seconds in the past, and keeps the item.
 /// <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/ttl-expired-items.html>
 const REMOVED_FOR: i64 = 5 * 365 * 24 * 3600;
 

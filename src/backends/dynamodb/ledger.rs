@@ -1,10 +1,10 @@
 //! Encodes and decodes the records of a stream at a destination: the items of the checkpoint table. Pure.
 //!
-//! The keys of a stream are shared among *lanes*, which write at the same time. A *division* is one generation of
-//! lanes. A new division begins, for example, when the number of lanes changes. The *frontier* is the position in each
-//! partition that all lanes have reached.
+//! A stream's keys are divided among *lanes*, which write at the same time. A *division* is one generation of lanes. A
+//! new division begins, for example, when the number of lanes changes. The *frontier* is the position in each partition
+//! that all lanes have reached.
 //!
-//! Every item has the stream's name in `Stream`, its partition key. `Record`, its sort key, says what it is:
+//! An item's partition key, `Stream`, holds the stream's name. The sort key, `Record`, says what kind of item it is:
 //!
 //! | `Record` | what it holds |
 //! |---|---|
@@ -18,7 +18,7 @@
 //! [`UNFINISHED`] means that driftless has not fully created the table yet. [`RESERVED`] means that the pipeline named
 //! in `By` has reserved the table.
 //!
-//! A commit is one transaction over its data, the positions that it moves, and the lane's item. The transaction checks
+//! A commit is one transaction that writes the data, the changed positions and the lane's item. The transaction checks
 //! the epoch and the commit number in the lane's item, and raises the number. A claim raises the epoch. Each division
 //! gets a random name that is never used again. So a late commit from an earlier division or from a forgotten stream
 //! fails: its lane's item no longer exists.
@@ -42,11 +42,10 @@ use crate::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, 
 pub const STREAM: &str = "Stream";
 /// The name of the checkpoint table's sort key.
 pub const RECORD: &str = "Record";
-/// The partition key of a marker item which says that a table is still being created. The marker's sort key is the
-/// table's name. This text is not a valid stream name.
+/// The partition key of the item that marks a table as still being created. The item's sort key is the table's name.
+/// `!made` is not a valid stream name, so it cannot collide with a stream's records.
 pub const UNFINISHED: &str = "!made";
-/// The partition key of a marker item which says that one stream has reserved a table. The marker's sort key is the
-/// table's name.
+/// The partition key of the item that marks a table as reserved by a pipeline. The item's sort key is the table's name.
 pub const RESERVED: &str = "!held";
 /// The sort key of a stream's main record.
 pub const MAIN: &str = "stream";
@@ -69,7 +68,7 @@ pub struct Stream {
     /// The name of the data table.
     pub table: String,
     /// The service's id of the data table. A new table of the same name has another id. Empty if the table did not
-    /// exist yet, or if the record is older than this field.
+    /// exist yet, or if an older release wrote the record without this field.
     pub table_id: String,
     /// The random name of the current generation of lanes (division).
     pub division: String,

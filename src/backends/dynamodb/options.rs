@@ -17,10 +17,10 @@ pub enum Role {
 /// The default pause between two requests to a shard. A shard allows about five requests a second for all readers
 /// together. Each Teleport auth server sends one a second.
 pub const READER_PAUSE: Duration = Duration::from_millis(500);
-/// The default limit on read units a second for a Teleport source: a third of the 3 000 units that DynamoDB allows for
-/// the single partition of Teleport's data.
+/// The default limit on read units a second for a Teleport source: a third of 3 000. All of Teleport's data is in one
+/// partition, and a DynamoDB partition serves at most 3 000 units a second.
 const SHARED_UNITS: u32 = 1_000;
-/// The default for how long a new stream record may take to become readable.
+/// The default of `stream_settle`: how long a new record in the table's stream may take to become readable.
 pub const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
 /// The configured billing of a new table.
@@ -62,7 +62,7 @@ pub struct Options {
     pub table: String,
     /// How the table stores items.
     pub layout: Layout,
-    /// Whether the table holds Teleport's audit events. Then `layout` is raw.
+    /// Whether the table holds Teleport's audit events. If so, `layout` is raw.
     pub is_audit: bool,
     /// How long the table keeps an audit event from another backend; `None` for no limit.
     pub retention: Option<Duration>,
@@ -127,10 +127,9 @@ impl Options {
     }
 
     /// Returns how many read units a second this pipeline may use; `None` if there is no limit. `provisioned` is the
-    /// table's provisioned read capacity. Unless `read_limit` is set, driftless leaves most of a source's capacity to
-    /// the source's own application. It uses at most a third of `provisioned`. For a Teleport source, it also uses at
-    /// most [`SHARED_UNITS`], because all of Teleport's data is in one partition, which serves at most 3 000 units. The
-    /// limit is divided among the table's `readers`.
+    /// table's provisioned read capacity. The table's `readers` share the limit equally. The limit is `read_limit`, if
+    /// set. Otherwise, at a source, it is a third of `provisioned`, which leaves most of the capacity to the source's
+    /// own application. At a Teleport source, this default is also capped at [`SHARED_UNITS`].
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);

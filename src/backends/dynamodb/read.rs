@@ -20,16 +20,16 @@ use crate::model::{Batch, Op};
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;
-/// LIMIT: a read by key requests only as many items as are expected to fit into this many bytes. DynamoDB itself allows
-/// answers of up to 16 MiB.
+/// LIMIT: the target size, in bytes, of the answer to a lookup by keys. The reader limits the number of keys in each
+/// request to fit this size. DynamoDB itself allows answers of up to 16 MiB.
 const ANSWER: usize = 2 << 20;
 /// LIMIT: how often to ask again for items that an answer left out.
 const TRIES: u32 = 40;
 
 /// LIMIT: the fewest keys for which [`Reader::by_range`] queries a range instead of single keys.
 const MANY: usize = 16;
-/// LIMIT: the mean size of an item, in bytes, up to which [`Reader::by_range`] saves read units. An item that is
-/// requested by key costs a whole read unit of 4 KiB.
+/// LIMIT: [`Reader::by_range`] queries a range only if the mean item is smaller than this many bytes. A lookup by key
+/// costs a whole read unit (4 KiB) even for a small item, so a query of small items is cheaper.
 const SMALL: usize = 2 << 10;
 /// LIMIT: how many items a range query may read for each requested item that it finds. Above this ratio,
 /// [`Reader::by_range`] stops, and the remaining keys are looked up directly.
@@ -185,8 +185,8 @@ impl Reader {
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
-    /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. If the read does
-    /// not resume by such a position, `cursor` must return `None`.
+    /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. If the caller
+    /// needs no position to resume from, `cursor` must return `None`.
     pub fn push(
         &self,
         keys: &Keys,
@@ -225,8 +225,7 @@ impl Reader {
         i32::try_from((bytes / self.mean()).clamp(1, 10_000)).unwrap_or(1)
     }
 
-    /// Divides all of Teleport's items into parts. Returns the first sort key of each part except the first part, see
-    /// [`cut::cuts`].
+    /// Divides all of Teleport's items into parts. Returns the sort keys at the boundaries, see [`cut::cuts`].
     pub async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
         let ask = |from: String, to: String, wanted: KeyQuery| async move { self.paths(&from, &to, wanted).await };
         cut::cuts(TELEPORT, PATH_END, parts, ask).await

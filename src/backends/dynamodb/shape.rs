@@ -1,8 +1,8 @@
 //! Describes a table so that another one can be created like it: its key, indexes, billing, expiry, stream, encryption
 //! and deletion protection.
 //!
-//! The description is stored as JSON in the source's `Table`. A field that was added after the first release is stored
-//! only if it is set. So each release can read what any other has written. Pure.
+//! The description is stored as JSON in the source's `Table`. Fields that were added after the first release are
+//! optional, and are written only if set. So each release can read the descriptions of every other release. Pure.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -28,7 +28,7 @@ pub struct Part {
 pub struct Index {
     /// The index's name.
     pub name: String,
-    /// The attributes of the index's key. The flag is true for the partition key.
+    /// The attributes of the index's key, as (name, whether it is the partition key).
     pub key: Vec<(String, bool)>,
     /// Which attributes the index holds: `ALL`, `KEYS_ONLY` or `INCLUDE`.
     pub projection: String,
@@ -58,7 +58,7 @@ pub struct Shape {
     pub hash: Part,
     /// The sort key, if the table has one.
     pub range: Option<Part>,
-    /// Attributes that are only in the keys of indexes.
+    /// The attributes that are part of an index's key, but not of the table's key.
     pub others: Vec<Part>,
     /// The global indexes.
     pub global: Vec<Index>,

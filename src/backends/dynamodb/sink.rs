@@ -5,8 +5,8 @@
 //! its position.
 //!
 //! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
-//! created later, from the source's description. driftless never deletes the checkpoint table, even an empty one: a
-//! stream that begins at that moment would lose its record. An empty table costs nothing.
+//! created later, from the source's description. driftless never deletes the checkpoint table, even if it is empty:
+//! another stream might be writing its first record just then. An empty table costs nothing.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -84,9 +84,9 @@ impl Tables {
         Ok(found.id)
     }
 
-    /// Fails if a new table has too few write units for full-size commits. The commit size was chosen when the lanes
-    /// were claimed, before the table existed. After this error, the next session chooses a size that fits the table.
-    /// Passes if the write capacity was already `known` before the table was created.
+    /// Fails if a new table has too few write units for full-size commits. The session chose its commit size before the
+    /// table existed. This error starts a new session, which chooses a size that fits the table. `known` is the write
+    /// capacity that was known before the table was created; if it is set, the check always passes.
     fn refuse_if_smaller(&self, known: Option<i64>) -> Result<()> {
         let units = self.access.write_units().filter(|_| known.is_none());
         match units.filter(|units| commit_limits(Some(*units)) != commit_limits(None)) {

@@ -33,8 +33,8 @@ impl DynamoSource {
 impl Source for DynamoSource {
     crate::without!(kept, keep, is_near_limit);
 
-    /// Waits until the running tail has caught up, because DynamoDB does not report where an open shard ends. Returns
-    /// an empty checkpoint if this process does not follow the stream.
+    /// DynamoDB does not report where an open shard ends. So this method waits until the running tail has caught up,
+    /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the stream.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             if let Some(head) = self.shared.head().await? {

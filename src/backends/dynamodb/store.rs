@@ -1,7 +1,7 @@
 //! Reads the current items of one table, for copies and comparisons.
 //!
-//! *Teleport*: all items have one partition key, so a parallel scan would find them all in one segment. Instead, this
-//! module divides the sort keys into ranges, and queries each range in the order of keys.
+//! *Teleport*: all items have the same partition key, so a parallel scan would put them all into one segment. Instead,
+//! this module divides the sort keys into ranges, and queries each range in the order of keys.
 //!
 //! *Raw*: ranges are segments of a parallel scan. DynamoDB decides the order of the rows. A row's position consists of
 //! its ordinal in the scan and its key. A scan can continue from that key. Positions of two scans cannot be compared,
@@ -199,7 +199,7 @@ impl DynamoStore {
     }
 }
 
-/// Whether a batch is nearly full. Then another request for the few missing bytes is not worth its time.
+/// Whether `batch` holds at least three quarters of `fill_bytes`. Filling the rest is not worth another request.
 fn is_full(batch: &Batch, fill_bytes: usize) -> bool {
     batch.bytes() >= fill_bytes / 4 * 3
 }

@@ -134,8 +134,8 @@ pub fn too_large(name: &str, size: usize) -> Error {
     ))
 }
 
-/// Returns the error for an item that an index of the destination's table refuses. The source can hold such an item if
-/// the index was added later, because DynamoDB then just does not index the item.
+/// Returns the error for an item that does not fit an index of the destination's table. The source can hold such an
+/// item if the item is older than the index: DynamoDB keeps such items, and leaves them out of the new index.
 pub fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
         Some(found) => format!("index {} does not accept its value of `{}`", found.index, found.attribute),

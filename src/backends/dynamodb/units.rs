@@ -8,7 +8,7 @@ use super::layout::{self, Keys};
 use super::txn::LARGEST;
 use crate::error::Result;
 
-/// Returns the size in bytes of one of Teleport's rows, as an item. `None` if DynamoDB cannot store its key.
+/// Returns the size in bytes of the DynamoDB item that stores a Teleport row; `None` if DynamoDB cannot store `key`.
 pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
     let Ok(mut item) = Keys::Teleport.attributes(key) else { return Ok(None) };
     item.extend(body::decode(bytes)?);

@@ -50,7 +50,7 @@ pub struct DynamoLane {
     stream: String,
     /// The sort key of the lane's record.
     lane: String,
-    /// The name of the lane's generation (division), see [`super::ledger`]. The sort keys of its records contain it.
+    /// The name of the lane's generation (division), see [`super::ledger`]. Part of the sort key of each lane record.
     division: String,
     number: u16,
     epoch: u64,
@@ -140,9 +140,8 @@ impl DynamoLane {
         Ok(if lane.epoch == self.epoch { Answer::At(lane.number) } else { Answer::Superseded })
     }
 
-    /// Deletes every item except those of other programs, in several transactions, because one cannot hold them all.
-    /// Each transaction checks that the lane still has this writer's epoch, and that its last commit has the number
-    /// `before`.
+    /// Empties the table, but keeps the items of other programs. Uses as many transactions as needed. Each transaction
+    /// checks that the lane still has this writer's epoch, and that the lane's commit number is still `before`.
     async fn clear(&self, keys: &Keys, before: u64) -> Result<Answer> {
         tracing::warn!(
             stream = self.stream,

@@ -15,7 +15,7 @@ pub fn past(settings: &dyn Settings, place: String, source: Arc<dyn Source>, sto
     Endpoint { backend, layout, source, sink: None, store: Some(store), followed, place, extension: Arc::new(NoServer) }
 }
 
-/// Answers [`Extension`] requests to a source that [`past`] returned. It has no server, so every answer is empty.
+/// The [`Extension`] of an endpoint that [`past`] returns. That endpoint has no server, so every answer is empty.
 struct NoServer;
 
 impl Extension for NoServer {

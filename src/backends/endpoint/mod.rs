@@ -1,7 +1,7 @@
 //! What the commands know about one side of a pipeline: its settings, and the opened side.
 //!
-//! To open a side, driftless parses its settings and looks at files, but does not connect. So it reports every mistake
-//! that it can find without a connection before it connects to any store.
+//! To open a side, driftless parses its settings and looks at files, but does not connect. So driftless reports
+//! mistakes in the settings of either side before it connects to any store.
 
 pub mod facts;
 mod from_journal;
@@ -67,8 +67,8 @@ fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> boo
 
 /// The backend-specific operations on one side of a pipeline. [`Endpoint`] describes most of them.
 pub(crate) trait Extension: Send + Sync {
-    /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` looks
-    /// for this identity in the names of a journal's partitions, so that it never writes to the journal's own source.
+    /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` must not
+    /// write to its journal's own source, so it checks that no partition name in the journal contains this identity.
     fn identity(&self) -> Fut<'_, Option<String>>;
 
     /// Returns the side as a topic, if it is one.
@@ -86,7 +86,7 @@ pub(crate) trait Extension: Send + Sync {
         Box::pin(async { Ok(true) })
     }
 
-    /// Describes the destination's limit on an item's size, for messages. `None` if the items of every backend fit.
+    /// Describes the destination's limit on an item's size, for messages. `None` if no source's item can exceed it.
     fn limit(&self) -> Option<&'static str> {
         None
     }
@@ -226,13 +226,12 @@ impl Endpoint {
         self.extension.has_database(true).await.map(drop)
     }
 
-    /// Returns the size limit for items that this particular store has set, if known. Ignores the backend's fixed
-    /// limit.
+    /// Returns this server's configured limit on an item's size, if known. Ignores the backend's fixed limit.
     pub fn largest(&self) -> Largest {
         self.extension.largest()
     }
 
-    /// Describes the destination's limit on an item's size, for messages. `None` if the items of every backend fit.
+    /// Describes the destination's limit on an item's size, for messages. `None` if no source's item can exceed it.
     pub fn limit(&self) -> Option<&'static str> {
         self.extension.limit()
     }
@@ -304,9 +303,9 @@ impl Endpoint {
         self.extension.facts(tables)
     }
 
-    /// Cleans up at the source before the process stops. For example, removes tables that have lost their key from
-    /// PostgreSQL's publication, because PostgreSQL refuses to update such a table while it is published. Gives up if
-    /// the source does not answer within two seconds.
+    /// Cleans up at the source before the process stops. For example, if a PostgreSQL table has lost its key, removes
+    /// the table from the publication: PostgreSQL refuses to update a published table without a key. Gives up if the
+    /// source does not answer within two seconds.
     pub async fn leave(&self) {
         if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.extension.leave()).await {
             tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");

@@ -43,7 +43,7 @@ pub struct Manage {
 /// What a backend must know about a pipeline to open one of its sides.
 #[derive(Clone, Debug)]
 pub struct PipelineOptions<'a> {
-    /// The pipeline's name. Pipelines that share a source all open it under one pipeline's name.
+    /// The pipeline's name. If several pipelines share a source, they all use one of their names to open that source.
     pub name: &'a str,
     /// The settings of the source.
     pub source: &'a dyn Settings,
@@ -130,15 +130,15 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Whether `other` has the same settings. Pipelines with the same source share its reader.
     fn equals(&self, other: &dyn Settings) -> bool;
 
-    /// If the settings show that both sides are the same store, returns what kind of store it is, such as `table`.
+    /// If `self` and `other` name the same store, returns the noun for that store in messages, such as `table`.
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str>;
 
     /// Returns what is known about the side as a source.
     fn traits(&self) -> SourceTraits;
 
-    /// Describes where or how the stream writes to the destination, such as `, under "/a/"` for a prefix. Empty if the
-    /// settings offer no such choice. The sink records this text, so its form must never change. If the text differs in
-    /// a later run, the sink refuses the stream, because the data of the old copy would stay behind.
+    /// Describes where or how the stream writes to the destination. For a prefix, the text is `, under "/a/"`. Empty if
+    /// the backend has no such setting. The sink records this text, so its form must never change. If the text differs
+    /// in a later run, the sink refuses the stream, because the data of the old copy would stay behind.
     fn written_part(&self, _source: &dyn Settings) -> String {
         String::new()
     }

@@ -10,8 +10,8 @@ use crate::source::Fut;
 use crate::store::{Range, Store};
 
 impl Endpoint {
-    /// Limits the destination's store to the keys of `slice`. In the raw layout, the tables are listed by `source`, the
-    /// topic's store, because the destination's backend cannot read the topic itself.
+    /// Limits the destination's store to the keys of `slice`. `source` is the topic's store. In the raw layout,
+    /// `source` provides the list of tables, because the destination's backend cannot read that list from the topic.
     pub fn slice(&mut self, slice: Slice, source: Option<Arc<dyn Store>>) {
         let source = source.filter(|_| self.layout == Layout::Raw);
         self.store = self.store.take().map(|store| {

@@ -21,8 +21,8 @@ impl Endpoint {
 
 /// Requests to a side that is a topic.
 pub trait Topic: Send + Sync {
-    /// For a capture: publishes its `lag` with the next commit, along with the time up to which the topic is
-    /// `complete`.
+    /// For a capturing pipeline: publishes two values with the next commit. `lag` is the pipeline's lag. `complete` is
+    /// the time up to which the topic has all changes.
     fn publish(&self, lag: Duration, complete: Micros);
 
     /// For an applier: returns how far the topic is behind the original source at the time `now`. Answers from memory.
@@ -31,8 +31,8 @@ pub trait Topic: Send + Sync {
     /// For an applier: returns a store with the heartbeats of the source's auth servers, from all slices.
     fn heartbeats(&self) -> Arc<dyn Store>;
 
-    /// For an applier: joins the consumer group; all slices share one membership. Returns a channel that reports which
-    /// process applies this side's slice.
+    /// For an applier: joins the consumer group, once for all slices. Returns a channel that reports which process
+    /// applies this side's slice.
     ///
     /// # Errors
     /// Config, if the client refuses the settings.

@@ -8,14 +8,14 @@
 //! the rest is the value; if Teleport stored it as base64, it is decoded here
 //! ```
 //!
-//! A body always holds the whole row. A lease renewal changes only the expiry time, but the row may already have
-//! expired at the destination (decision 0015).
+//! A body always holds the whole row, even after a lease renewal, which changes only the expiry time. The destination
+//! needs the value too, because its copy of the row may already have expired (decision 0015).
 //!
 //! A key expires with its lease, and etcd tells only the whole seconds that a lease has left. So an expiry time here is
 //! up to three seconds late, never early. Two expiry times count as equal if they differ by at most [`SLACK`].
 //!
-//! etcd does not let a client choose a revision. A backend that can store revisions gets etcd's revision as decimal
-//! text, as Teleport shows it. A comparison of two etcd clusters ignores revisions. Pure.
+//! etcd does not let a client choose a revision. If the destination's backend can store revisions, it gets etcd's
+//! revision as decimal text, as Teleport shows it. A comparison of two etcd clusters ignores revisions. Pure.
 
 use crate::error::{Error, Result};
 use crate::model::{Item, Micros};
@@ -106,8 +106,8 @@ pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
     Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewal_slack(source.granted)))
 }
 
-/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. The time `sink` may be up to `SLACK +
-/// max_lag` earlier than `source`. `None` means "never expires", and equals only `None`.
+/// Returns whether two expiry times, in nanoseconds, are equal within [`SLACK`]. `sink` may also be earlier than
+/// `source` by another `max_lag`. `None` means "never expires", and equals only `None`.
 pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
     match (source, sink) {
         (None, None) => true,
@@ -116,9 +116,9 @@ pub fn near(source: Option<i128>, sink: Option<i128>, max_lag: i128) -> bool {
     }
 }
 
-/// Returns how far a destination's expiry time may lag behind the source's, in nanoseconds: two thirds of `granted`,
-/// the lease's TTL in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease. Each
-/// poll happens while at least a third of the TTL is left.
+/// Returns how many nanoseconds a destination's expiry time may lag behind the source's: two thirds of the lease's TTL.
+/// `granted` is that TTL, in seconds. etcd sends no event when a client renews a lease, so driftless polls the lease.
+/// Each poll happens while at least a third of the TTL is left.
 pub fn renewal_slack(granted: u32) -> i128 {
     i128::from(granted) * 1_000_000_000 * 2 / 3
 }

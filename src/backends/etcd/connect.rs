@@ -72,7 +72,7 @@ pub struct Connection {
     pub peer: String,
     /// The cluster's identity.
     pub cluster: u64,
-    /// The member's version. If the configured user may not read the version, driftless assumes [`STATUS_ROOT_ONLY`].
+    /// The member's version. If only `root` may read it, driftless assumes the version [`STATUS_ROOT_ONLY`] (3.5.28).
     pub version: Version,
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
@@ -197,8 +197,8 @@ impl Cluster {
     }
 
     /// Returns whether a new cluster has replaced the known one. `others` holds the cluster id of each peer that
-    /// reported an unexpected id. True if all peers report the same new id. After [`REPLACED_AFTER`], unreachable peers
-    /// are ignored.
+    /// reported an unexpected id. True if all peers report the same new id, or if all reachable peers have done so for
+    /// [`REPLACED_AFTER`].
     fn is_replaced(&self, others: &[u64], peers: usize) -> bool {
         let mut state = self.state();
         if others.is_empty() || others.iter().any(|other| Some(other) != others.first()) {
@@ -246,8 +246,8 @@ impl Cluster {
         self.translate(at.as_deref().unwrap_or(attempt), error)
     }
 
-    /// Translates an error. If the cluster refuses a password that it has accepted before, the password was changed.
-    /// The error is then transient, because each new connection reads the password file again.
+    /// Translates an error. If the cluster refuses a password after an earlier connection succeeded, the password was
+    /// changed. The error is then transient, because each new connection reads the password file again.
     fn translate(&self, attempt: &str, error: &ClientError) -> Error {
         if cause(error) == Cause::BadPassword && self.state().cluster.is_some() {
             return Error::transient(format!(
@@ -382,8 +382,8 @@ impl Cluster {
     }
 }
 
-/// Chooses which error to report when two peers have failed. If any peer has ever `answered`, a retry may help, so
-/// prefers a transient error, with the permanent error as its cause. Otherwise prefers a permanent error.
+/// Chooses which error to report when two peers have failed. Prefers a permanent error. But if any peer has ever
+/// `answered`, a retry may help: then prefers a transient error, and adds the permanent error as its cause.
 fn choose_error(one: Error, other: Error, answered: bool) -> Error {
     match (one.fault().is_transient(), other.fault().is_transient()) {
         (true, false) if answered => one.because(other),

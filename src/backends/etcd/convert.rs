@@ -1,6 +1,6 @@
-//! Converts the bodies of etcd rows. A body holds a Teleport item or a raw value. Expiry times are up to a few seconds
-//! late, because etcd reports a lease's remaining time in whole seconds. Revisions are not copied: each cluster assigns
-//! its own.
+//! Converts the bodies of etcd rows. A body holds a Teleport item or a raw value. A key's expiry time can be a few
+//! seconds later than the true end of its lease, because etcd reports the remaining time in whole seconds. driftless
+//! does not copy revisions: each cluster assigns its own.
 
 use std::borrow::Cow;
 

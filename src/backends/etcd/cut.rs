@@ -19,9 +19,9 @@ struct Branch {
     depth: usize,
 }
 
-/// Divides the keys from `from` to `end` (exclusive; a zero byte means no end) into at most `parts` parts, and returns
-/// the keys at which to split. `depth`: the length of the prefix that all keys share. `ask` returns the key count and
-/// the first key of a range.
+/// Divides the keys from `from` to `end` into at most `parts` parts, and returns the keys at which to split. `end` is
+/// exclusive; a single zero byte means unbounded. `depth` is the length of the prefix that all keys share. The callback
+/// `ask` returns the key count and the first key of a range.
 pub async fn cuts<F>(
     (from, end): (Vec<u8>, Vec<u8>),
     depth: usize,

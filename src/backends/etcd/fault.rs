@@ -97,7 +97,7 @@ fn of_status(status: &Status) -> Cause {
 
 /// Returns the reason why TLS rejected the other side, if that caused the error. The text contains no secret.
 fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
-    /// How the text of a peer's TLS alert begins. If the alert arrives late, the I/O error contains only its text.
+    /// The prefix of a TLS alert's message. An alert that arrives late can be recognized only by this text.
     const ALERT: &str = "received fatal alert: ";
     let mut next = Some(error);
     while let Some(error) = next {

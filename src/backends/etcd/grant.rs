@@ -23,17 +23,17 @@ use super::lock;
 use crate::error::Result;
 use crate::model::Micros;
 
-/// LIMIT: the length of a bucket in seconds. A key may expire late by up to this time. In return, a dozen leases are
-/// enough for all heartbeats that Teleport writes in a minute.
+/// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
+/// five seconds, a dozen leases cover all heartbeats that Teleport writes in a minute.
 const BUCKET: i64 = 5;
-/// LIMIT: how long driftless uses a lease for new keys. After that, the bucket gets a new lease. A first copy reaches
-/// this limit. Teleport's heartbeats do not: after a few seconds, new heartbeats fall into the next bucket.
+/// LIMIT: how long driftless attaches new keys to a bucket's lease before it grants another lease. This matters during
+/// a first copy. It does not matter for Teleport's heartbeats, which move on to a new bucket every few seconds.
 const USED_FOR: Duration = Duration::from_secs(60);
-/// LIMIT: cached leases for new keys, some 50 bytes each. When the cache is full, it is cleared, and new leases are
-/// granted when needed.
+/// LIMIT: the most leases in the cache, some 50 bytes each. A full cache drops the leases older than [`USED_FOR`]. If
+/// that is not enough, the cache drops all leases.
 const MAX_CACHED: usize = 20_000;
-/// LIMIT: leases that are tracked for [`super::lease_repair`], some 50 bytes each. After an election, the keys of an
-/// untracked lease expire too late.
+/// LIMIT: the most leases that driftless tracks for [`super::lease_repair`], some 50 bytes each. Further leases are not
+/// repaired after an election, so their keys expire too late.
 const MAX_TRACKED: usize = 100_000;
 /// LIMIT: concurrent grant requests. Each is a write, and etcd batches concurrent writes.
 const AT_ONCE: usize = 32;
@@ -162,7 +162,7 @@ impl Grants {
         Ok((bucket, lease))
     }
 
-    /// Stops using these leases, because one of them no longer exists.
+    /// Drops these leases from the cache, so that no new key uses them. Call this if etcd says that one is gone.
     pub fn forget(&self, leases: &HashMap<Bucket, i64>) {
         lock(&self.cache).retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
     }

@@ -1,10 +1,10 @@
 //! Asks a cluster when its leases end. Many keys share one lease, so we ask for each lease once and cache the answer
 //! for a while.
 //!
-//! etcd tells only how many whole seconds a lease has left. The end returned here is never early, and up to three
-//! seconds late. This end changes only when the lease is renewed, so an unchanged row keeps exactly the same body. etcd
-//! sends no event for a renewal. So a cached answer is valid for a third of the lease's remaining time, and at most for
-//! [`GOOD_FOR`]. This module never grants, keeps alive or revokes a lease.
+//! etcd reports a lease's remaining time in whole seconds. So the end that this module computes is up to three seconds
+//! late, but never early. The computed end changes only when the lease is renewed, so an unchanged row keeps the same
+//! body. etcd sends no event for a renewal, so a cached answer expires: after a third of the lease's remaining time, or
+//! after [`GOOD_FOR`] if that is sooner. This module never grants, keeps alive or revokes a lease.
 //!
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 
@@ -22,7 +22,7 @@ use super::lock;
 use crate::error::{Error, Fault, Result};
 use crate::model::Micros;
 
-/// The pause before a failed lease request is retried.
+/// How long [`Leases::ends_within`] waits before it retries a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// LIMIT: concurrent requests; with a round trip of 10 ms that allows 1 600 a second.
@@ -67,7 +67,7 @@ struct Cached {
 /// When a lease ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
-    /// The lease ends at this time, unless it is renewed. Each renewal grants it this number of seconds.
+    /// The time at which the lease ends unless it is renewed, and the lease's full TTL in seconds.
     At(Micros, u32),
     /// The lease does not exist, or it has ended and etcd is about to delete its keys.
     Gone,
@@ -173,8 +173,8 @@ pub(super) fn left(ttl: i64, granted: i64) -> i64 {
     if ttl < 0 { -1 } else { ttl.min(granted) }
 }
 
-/// Returns an upper bound for the end of a lease that has `left` whole seconds at `now`. Adds one second because etcd
-/// rounds down, and one because [`stable_end`] may keep an earlier end. Then rounds up to a whole second.
+/// Returns an upper bound for the end of a lease: `now` + `left` + 2 seconds, rounded up to a whole second. One extra
+/// second makes up for etcd, which rounds `left` down. The other lets [`stable_end`] keep an end one second earlier.
 fn end(now: Micros, left: i64) -> Micros {
     let at = now.saturating_add(left.saturating_add(2).saturating_mul(SECOND));
     at.saturating_add(SECOND - 1).div_euclid(SECOND).saturating_mul(SECOND)

@@ -18,8 +18,8 @@ use crate::error::Result;
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
 const AT_ONCE: usize = 8;
-/// LIMIT: keys moved per transaction. Each key needs a comparison and a put, which must fit even if `--max-txn-ops` is
-/// low.
+/// LIMIT: the most keys that one transaction moves. Each key needs a comparison and a put. The number is small, so that
+/// the transaction fits even if etcd's `--max-txn-ops` is low.
 const KEYS_PER_TXN: usize = 12;
 /// A lease needs no repair if it ends at most this many seconds after the end of its bucket. The tolerance is needed
 /// because both times are rounded to seconds.

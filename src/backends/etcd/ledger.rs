@@ -52,8 +52,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Returns the stream's record as `claim` leaves it. `prefix`: the destination's prefix. `division`: see
-    /// [`Stream::division`].
+    /// Returns the stream's record as it will be after `claim`. `prefix` is the destination's prefix. `division` is how
+    /// often the lane count has changed.
     pub fn after(claim: &Claim, takeover: &Takeover, prefix: &str, division: u64) -> Self {
         let Scope { layout, extent, lanes } = claim.scope.clone();
         let (owner, prefix) = (claim.owner.0.clone(), prefix.to_owned());
@@ -69,7 +69,7 @@ pub struct Lane {
     /// The revision that created the lane's keys. It changes if the stream is forgotten and created again.
     pub create_revision: i64,
     pub number: u64,
-    /// The heartbeat: the epoch that sent it, and its count.
+    /// The last heartbeat: the epoch of the writer that sent it, and the heartbeat counter.
     pub heartbeat: (u64, u64),
     pub checkpoint: Checkpoint,
     /// Whether the keys `epoch` and `number` were found.

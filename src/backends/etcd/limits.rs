@@ -1,9 +1,9 @@
 //! Measures how much one transaction of a cluster can hold. etcd does not report its limits, so we send requests that
 //! exceed them.
 //!
-//! We send two kinds of requests, and neither changes anything. Transactions with many comparisons find the limit for
-//! operations. One oversized request finds the limit for bytes, because the server's refusal names that limit. A limit
-//! that cannot be measured is assumed to be etcd's default.
+//! These requests change no data. To find the limit for operations, we send transactions with different numbers of
+//! comparisons. To find the limit for bytes, we send one oversized request: the server's error names the limit. If we
+//! cannot measure a limit, we assume etcd's default.
 
 use std::sync::Mutex;
 
@@ -20,8 +20,8 @@ use crate::sink::Limits;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
-/// LIMIT: the largest transaction that driftless sends. One of this size delays the cluster's other requests by some
-/// ten milliseconds. Larger transactions would not make a copy faster.
+/// LIMIT: the largest transaction that driftless sends. A transaction of this size delays the cluster's other requests
+/// by about ten milliseconds. Larger transactions would not make a copy faster.
 const MAX_TXN: TxnSize = TxnSize { ops: 2_048, bytes: 3 << 20 };
 /// How many operations a commit needs besides its changes: for the lane's number and its positions.
 const RECORD_OPS: usize = 1 + SLOTS;
@@ -34,8 +34,8 @@ const GRPC_OVERHEAD: usize = 512 << 10;
 const RECORD: usize = 96 << 10;
 /// LIMIT: bytes of an operation besides its key and value.
 const OP_OVERHEAD: usize = 40;
-/// LIMIT: an item of fewer bytes never counts as too large. If the cluster refuses such an item, driftless assumes that
-/// the size is not the cause, and does not skip the item.
+/// LIMIT: the smallest item, in bytes, that driftless may skip as too large. If the cluster refuses a smaller item,
+/// driftless assumes that the size is not the cause.
 const MIN_OVERSIZED_ITEM: usize = 64 << 10;
 /// LIMIT: concurrent commits of a lane. The cluster receives the next commit while it writes the previous one to disk.
 pub const IN_FLIGHT: usize = 2;

@@ -11,7 +11,7 @@ use super::layout::after_all;
 /// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
 /// as reading a full page.
 const MAX_COUNTED: i64 = 10_000;
-/// LIMIT: concurrent scans whose branch is cached. After an eviction, the scan's next request covers its whole range.
+/// LIMIT: the most scans that [`Branches`] remembers. A forgotten scan requests its whole remaining range next.
 const MAX_SCANS: usize = 64;
 
 /// Remembers which [`Branch`] each running scan reads next. A scan is identified by the first key of its next page.
@@ -23,7 +23,7 @@ pub(super) struct Branches(VecDeque<(Vec<u8>, Branch)>);
 pub(super) struct Branch {
     /// How many leading bytes all keys of the branch share.
     shared: usize,
-    /// By how many bytes to shorten the shared prefix when this branch has no more keys.
+    /// How many bytes to subtract from `shared` at the end of this branch, to get the larger branch around it.
     up: usize,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Answer<'a> {
 }
 
 impl Branches {
-    /// Removes and returns the branch for the page that begins at the key `from`. The default branch covers all keys.
+    /// Removes and returns the branch of the page that begins at `from`. If none is stored, returns the root branch.
     pub(super) fn take(&mut self, from: &[u8]) -> Branch {
         let found = self.0.iter().position(|(begins, _)| begins == from);
         found.and_then(|at| self.0.remove(at)).map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)

@@ -1,8 +1,8 @@
-//! Reads rows from a cluster: pages of a range and single keys, at the newest revision or all at a fixed one.
+//! Reads rows from a cluster, by range or by key. A reader reads either at the newest revision or at a fixed revision.
 //!
 //! etcd limits a page by keys, not by bytes. So the reader chooses a page's key count from the size of recent rows. A
-//! read at the newest revision includes every write that was done before the request. If a row's lease has already
-//! ended, the row is read again, because another write may have given the key a newer lease.
+//! read at the newest revision sees every write that finished before the request. If a row's lease has already ended,
+//! the reader reads the row again, because another write may have given the key a newer lease.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};

@@ -122,8 +122,8 @@ impl Records for Prefix {
         false
     }
 
-    /// Claims a lane in one transaction. Before it creates a stream, driftless checks that no other stream writes to
-    /// the same keys; `alone` is the revision of that check. Returns `None` if any stream was created or claimed since.
+    /// Claims a lane in one transaction. For a new stream, `alone` is the revision at which driftless checked that no
+    /// other stream writes to the same keys. Returns `None` if any stream was created or claimed after that check.
     async fn claim(
         self: &Arc<Self>,
         claim: &Claim,

@@ -26,8 +26,8 @@ impl EtcdSource {
 impl Source for EtcdSource {
     crate::without!(repin, kept, keep, is_near_limit);
 
-    /// Returns the source's newest position. A lease renewal is a change too, so this waits until the open tail has
-    /// polled its pending leases.
+    /// Returns the source's newest position. A lease renewal counts as a change, but only the tail's polling finds it.
+    /// So this function first waits until the tail has polled its pending leases.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;

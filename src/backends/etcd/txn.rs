@@ -1,8 +1,8 @@
 //! Converts a commit's changes into operations of one transaction. Pure: the caller passes the clock and the leases.
 //!
 //! Invariants: no key appears in two operations, because etcd refuses that. No operation overwrites driftless' own
-//! records. A row that has already expired is deleted instead of written; otherwise the row could stay forever, or come
-//! back.
+//! records. A put of a row that has already expired becomes a delete. Otherwise the expired row could stay forever, or
+//! reappear.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -16,8 +16,8 @@ pub struct Version {
 /// The oldest supported version: it splits large watch answers into fragments, and lets every user ask about leases.
 pub const OLDEST: Version = Version::new(3, 4, 0);
 
-/// The oldest version in which only the role `root` may read a member's status. This affects 3.5.28 to 3.5.31, and
-/// 3.6.0 to 3.6.11: etcd#21663.
+/// The oldest version in which only the role `root` may read a member's status. The restriction exists in 3.5.28 to
+/// 3.5.31, and in 3.6.0 to 3.6.11 (etcd#21663).
 pub const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
 
 impl Version {

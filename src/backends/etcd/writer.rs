@@ -22,8 +22,8 @@ use crate::backends::conditional::{Answer, Lane};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
 
-/// LIMIT: how often a commit is sent again because a lease was gone. A new lease lives for at least a second, so a few
-/// tries are enough.
+/// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
+/// for at least a second, so a few retries are enough.
 const LEASE_TRIES: u32 = 3;
 const ATTEMPT: &str = "send a transaction";
 

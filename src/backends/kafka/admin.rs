@@ -38,7 +38,7 @@ pub(super) struct Admin<'t> {
 }
 
 impl<'t> Admin<'t> {
-    /// Creates the client. `runtime` waits for its answers.
+    /// Creates the admin client. Its methods block on `runtime` while they wait for the brokers.
     pub(super) fn new(topic: &'t Topic, runtime: Handle) -> Result<Self> {
         Ok(Self { topic, client: topic.options.connection.client(&[], Context::new(()))?, runtime })
     }

@@ -63,7 +63,7 @@ impl Connection {
         })
     }
 
-    /// Creates a consumer that sees only committed records. It joins `group` and commits offsets only on request.
+    /// Creates a consumer whose `group.id` is `group`. It reads only committed records, and never auto-commits offsets.
     pub(super) fn consumer<C: ConsumerContext>(
         &self,
         group: &str,

@@ -19,7 +19,7 @@ use crate::convert::columns::{Columns, Description, Type};
 use crate::error::{Error, Result};
 use crate::model::{Micros, Op, Row};
 
-/// The name of driftless' own header, for librdkafka.
+/// The name of the header that driftless adds to each record, as a C string for librdkafka.
 pub(super) const C_HEADER: &CStr = c"__driftless";
 /// [`C_HEADER`] as text.
 pub(super) const HEADER: &str = match C_HEADER.to_str() {
@@ -215,7 +215,7 @@ impl Encoder {
         out.write_all(self.around_key[1].as_bytes())
     }
 
-    /// Writes Debezium's envelope for `row`. Returns the span in `out` of the last binary column's base64.
+    /// Appends Debezium's envelope for `row` to `out`. Returns the span that [`Self::write_fields`] returns.
     fn write_value(&self, row: Row<'_>, values: &[Value], now: Micros, out: &mut Vec<u8>) -> std::io::Result<Span> {
         // Only rows that were read from a store have no commit time.
         let (op, begin, end) = match row.op {
@@ -235,7 +235,8 @@ impl Encoder {
         Ok(span)
     }
 
-    /// Writes the value of each column. Returns the span in `out` of the last binary column's base64.
+    /// Appends the columns to `out` as JSON fields. Binary columns become base64. Returns where in `out` the last
+    /// binary value lies, not counting key columns.
     fn write_fields<'v>(
         &self,
         fields: impl Iterator<Item = (usize, &'v Value)>,

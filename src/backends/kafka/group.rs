@@ -1,4 +1,4 @@
-//! This process's membership in the consumer group, which says which process applies which partition.
+//! This process's membership in the consumer group. The group assigns each partition to one applier.
 //!
 //! The member reads no records. Each stream has its own consumer, which starts at the destination's checkpoint.
 
@@ -43,7 +43,7 @@ pub(super) struct Group {
 /// The data for the callbacks of a rebalance.
 struct Member {
     group: Arc<Group>,
-    /// The attempt for error messages: `join consumer group …`.
+    /// The text `join consumer group …`, with which error messages name the failed operation.
     attempt: String,
 }
 

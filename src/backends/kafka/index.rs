@@ -36,8 +36,8 @@ pub(super) struct Index {
     /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
     folder: PathBuf,
     rows: Mutex<Option<Rows>>,
-    /// The end of each partition after this process's last commit. A read waits until it has reached these ends,
-    /// because a commit becomes visible only a moment after Kafka has acknowledged it.
+    /// The end of each partition after this process's last commit. Before a read, the index catches up to these ends.
+    /// That may mean a short wait, because Kafka acknowledges a commit before consumers can see it.
     written: Mutex<Vec<LogPosition>>,
 }
 
@@ -161,8 +161,8 @@ impl Rows {
         Ok(Some((id, self.topic.table(&mut self.metadata, id)?, body)))
     }
 
-    /// Calls `each` for the rows of the table `name`, in the order of their keys, until it returns false. Begins after
-    /// the key `after`. Returns whether no row is left.
+    /// Calls `each` for every row of the table `name` after the key `after`, in key order. Stops if `each` returns
+    /// false. Returns whether the scan reached the end of the table.
     pub(super) fn scan(
         &mut self,
         name: &str,

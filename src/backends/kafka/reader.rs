@@ -63,8 +63,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Opens the partitions of `topic` at the offsets `from`. A partition that no longer has its offset is read from
-    /// its beginning. `prefetch` is the number of bytes to read ahead.
+    /// Opens the partitions of `topic` at the offsets `from`. If Kafka has deleted such an offset, the reader starts at
+    /// the partition's oldest record. `prefetch` is the number of bytes to read ahead.
     pub(super) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
         let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for &(partition, next) in from {
@@ -108,7 +108,7 @@ impl Reader {
     }
 
     /// Passes the next record to `each`, if one arrives within `wait`. `targets` are the offsets that the reader must
-    /// reach. No transaction may still be open before a target.
+    /// reach. All transactions before these offsets must already have ended.
     ///
     /// # Errors
     /// Any error of `each`, with the record's offset. Transient, if the reader cannot get to a target.

@@ -20,8 +20,8 @@ const MAX_PARTITIONS: i64 = 64;
 /// LIMIT: characters in the name of a topic. Kafka allows 249, and the state topic's suffix `.driftless` has ten.
 const MAX_TOPIC: usize = 239;
 
-/// The settings of one side. An applier has one such value for each partition (slice) that it reads. These values share
-/// one [`Topic`] and its connections.
+/// The settings of one side. An applier has one `KafkaSettings` for each partition (slice) that it reads. They all
+/// share one [`Topic`] and its connections.
 #[derive(Debug)]
 pub(super) struct KafkaSettings {
     pub(super) topic: Arc<Topic>,

@@ -76,7 +76,7 @@ impl KafkaSink {
         self.topic.run(move |_| work(&sink, runtime))
     }
 
-    /// Fails unless `claim` may take the topic. Returns the topic's settings, if it exists. Does not fence the owner.
+    /// Checks that `claim` may take the topic, but fences no producer. Returns the settings of the topic, if it exists.
     fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<TopicConfig>> {
         let metadata = self.topic.read()?;
         if let Some(state) = &metadata.state {
@@ -148,8 +148,8 @@ impl KafkaSink {
         Err(Error::transient("Kafka does not show the new claim yet").during(self.topic.attempt("claim")))
     }
 
-    /// If `state` is new or the topic has lost records, chooses a new [`State::lineage`], which makes all appliers
-    /// resync. Returns whether it chose one.
+    /// Chooses a new [`State::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
+    /// appliers resync. Returns whether the lineage changed.
     fn renew_lineage(&self, state: &mut State) -> Result<bool> {
         let options = &self.topic.options;
         let offsets =

@@ -23,10 +23,9 @@ use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// How long the tail waits for a record before it checks whether the engine has dropped it.
+/// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
-/// LIMIT: changes in a batch. The limit in bytes is not enough, because it ignores the position stored with each
-/// change.
+/// LIMIT: the most changes in a batch. The batch's byte limit does not count the position stored with each change.
 const MAX_CHANGES: usize = 4_096;
 
 /// One partition of a topic. All methods block.
@@ -139,7 +138,7 @@ struct Follower {
     sent: Position,
     /// How many of the next changes the destination already has.
     skip: u64,
-    /// The table of the last change in the batch that is being filled: its id, and its number in that batch.
+    /// Caches the last result of [`Follower::table`]: a table's id, and the table's index in the current batch.
     table: Option<(TableId, u16)>,
     scratch: Vec<u8>,
     /// Whether the follower has reported a record of another program.

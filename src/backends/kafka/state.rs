@@ -22,8 +22,8 @@ pub(super) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
 pub(super) const TABLE: &str = "table/";
 
-/// LIMIT: if [`State::complete`] is older than this many microseconds, its age counts as lag. A running capture renews
-/// `complete` every three seconds. With a smaller limit, clock skew between two machines would appear as lag.
+/// LIMIT: driftless counts the age of [`State::complete`] as lag only above this many microseconds. The margin keeps
+/// clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
 const MAX_SILENCE: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
@@ -82,7 +82,7 @@ pub(super) struct State {
     pub(super) stream: Option<Stream>,
 }
 
-/// The record of the stream that writes a topic. It has one lane.
+/// The record of the stream that writes a topic. Such a stream has exactly one lane.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stream {

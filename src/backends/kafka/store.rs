@@ -68,7 +68,7 @@ impl Role {
         if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
     }
 
-    /// Handles a row that was written before `table` was altered: fails for an applier, and succeeds for the capture.
+    /// Call this for a row that was written before `table` was altered. Fails for an applier, but not for the capture.
     fn refuse_other_shape(&self, table: &Table) -> Result<()> {
         if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
     }
@@ -168,9 +168,9 @@ impl Store for KafkaStore {
     }
 }
 
-/// The heartbeats of the source's auth servers, as the capture's state lists them. An applier must distinguish these
-/// copied heartbeats from those of a Teleport cluster that runs on the destination. So the applier needs the heartbeats
-/// of all partitions, not only of its own.
+/// The heartbeats of the source's Teleport auth servers, read from the capture's state. An applier uses them to tell
+/// copied heartbeats from those of a Teleport cluster that runs on the destination. For this it needs the heartbeats of
+/// all partitions, not only of the partition that it applies.
 pub(super) struct Heartbeats(pub(super) Arc<Topic>);
 
 impl Heartbeats {

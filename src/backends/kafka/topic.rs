@@ -19,7 +19,7 @@ use crate::error::{Error, Fault, Result};
 use crate::model::{Layout, StreamId, StreamRecord, Table};
 use crate::source::Fut;
 
-/// How long the error of a failed read of the state is cached. Otherwise each stream would wait for its own timeout.
+/// How long [`Topic::read`] caches an error. Without the cache, each stream would retry the read and time out in turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// The settings of a topic.
@@ -105,8 +105,8 @@ impl Metadata {
 struct StateReader {
     reader: Option<Reader>,
     metadata: Metadata,
-    /// The cached outcome of the last read: the time until which it is valid, and the error if the read failed. A call
-    /// to [`Topic::read`] that began by that time returns this outcome, and does not read again.
+    /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`Topic::read`] began
+    /// by the deadline, the call reuses this outcome instead of reading again.
     last: Option<(Instant, Option<(Fault, String)>)>,
 }
 
@@ -133,7 +133,7 @@ impl Topic {
         Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
     }
 
-    /// Creates the client, which connects at the first request. `pipeline` names the pipeline and its destination.
+    /// Creates the client for metadata requests. `pipeline` becomes part of the consumer group's default name.
     ///
     /// # Errors
     /// Config, for example if a certificate cannot be read.

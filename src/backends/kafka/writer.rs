@@ -51,7 +51,7 @@ const MAX_QUEUED: usize = 3 * GROUP;
 /// LIMIT: heartbeats in the state. A cluster has few auth servers, but every replaced server leaves an entry behind.
 const MAX_HEARTBEATS: usize = 32;
 
-/// Kafka's answers in a transaction: the offset after the last accepted record of each partition, and the first error.
+/// Kafka's acknowledgements for the open transaction: the end offset of each partition, and the first error.
 type Answers = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
 
 impl ProducerContext for Context<Answers> {
@@ -408,8 +408,8 @@ impl Lane {
     }
 }
 
-/// Returns the changes in order. A row that was read from a store gets the commit time 0, which marks its record as
-/// part of a snapshot.
+/// Returns the changes in order. If a row was read from a store, sets its commit time to 0. The encoder then marks the
+/// row's record as part of a snapshot.
 fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
     changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
 }

@@ -1,9 +1,9 @@
 //! Decides what goes wrong at each call to the reference backend.
 //!
-//! Each call asks a [`Plan`] for its [`Outcome`]. The simulation sets a plan with a seed; a test of one sequence of
-//! events sets a [`Script`]. The backend has no randomness, clock or thread, so the same outcomes repeat the same run.
-//! An outcome says what really happens to the call. The caller may see something else, such as an error for a commit
-//! that was applied.
+//! Each call asks a [`Plan`] what happens to the call: its [`Outcome`]. The simulation uses a plan that is driven by a
+//! seed. A test of a fixed sequence of events uses a [`Script`]. The backend has no randomness, clock or thread, so the
+//! same outcomes give the same run. The caller may not see the true outcome: for example, it may get an error for a
+//! commit that was applied.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -127,7 +127,7 @@ pub(super) struct Call {
 
 impl Call {
     /// Returns `Ready` when the call may continue. Otherwise returns `Pending`, and arranges for the task to be woken.
-    /// Each poll counts down an [`Outcome::Slow`].
+    /// With `Outcome::Slow(n)`, the first n polls return `Pending`.
     pub(super) fn poll(&mut self, faults: &mut Faults, cx: &Context<'_>) -> Poll<()> {
         match &mut self.outcome {
             Outcome::Slow(polls) if *polls > 0 => {

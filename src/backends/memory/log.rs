@@ -1,7 +1,7 @@
 //! Applies a write: adds a change to the log, and a new version to the row. Pure.
 //!
-//! Each version has a position: the end of the shard's previous transaction, plus n for the n-th change after that. So
-//! a test can tell which versions a checkpoint includes, even if the checkpoint lies inside a transaction.
+//! Each version has a position. A transaction's n-th change in a shard is at `end + n`, where `end` is the position
+//! after the shard's previous transaction. So a test can tell which versions any checkpoint includes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -127,8 +127,8 @@ impl MemorySink {
         self.lock().delayed.len()
     }
 
-    /// Delivers one delayed commit. The sink applies it if the lane's record allows that; no writer gets the answer.
-    /// `pick` selects the commit, and may be any number.
+    /// Delivers the delayed commit at index `pick`, modulo the number of delayed commits. The sink applies the commit
+    /// if the lane's record allows that. No writer gets an answer.
     pub fn land_late(&self, pick: usize) {
         let mut state = self.lock();
         if let Some(pick) = pick.checked_rem(state.delayed.len()) {
@@ -292,8 +292,8 @@ fn change_lane_count(record: &mut StreamRecord, lanes: u16) {
     }
 }
 
-/// Applies `changes` to `rows` in this order: clears, reads of the rows that patches need, deletes, puts. Adds what it
-/// did to `cleared` and `written`.
+/// Applies `changes` to `rows`. First clears tables, then completes each patch from its old row, then deletes rows, and
+/// last writes the puts and patches. Records the cleared tables in `cleared`, and the rows in `written`.
 fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, written: &mut Written) -> Result<()> {
     for row in changes.iter().filter(|row| row.op == Op::Clear) {
         rows.retain(|(table, _), _| *table != row.table.name);

@@ -1,8 +1,8 @@
 //! Implements `Source` for a memory source: reads the head, pins it, and checks that a tail can start at its position.
 //!
-//! The first pin creates a slot, as in PostgreSQL. The slot records how far the stream has released the log. A position
-//! is lost in four cases: it is before the slot, before the oldest transaction in the log, after the head, or from
-//! another lineage (history) of the source.
+//! The first pin creates a slot, as in PostgreSQL. The slot records how far the stream has released the log. A tail
+//! cannot start before the slot's position, before the oldest transaction in the log, or after the head. Nor can it
+//! start at a position from another lineage (history) of the source.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -73,8 +73,8 @@ impl State {
         (head, self.last_head)
     }
 
-    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a completed copy of
-    /// `from`. The copy also lists the missing ancestors of the partitions in `from`, each at `End`.
+    /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a copy of `from`. If
+    /// `from` lists a partition but not its ancestors, the copy adds these ancestors at the position `End`.
     fn connect(&mut self, from: &Checkpoint, pool: &Pool) -> Result<(u64, Checkpoint)> {
         self.data.prove(from)?;
         self.pool = Some(pool.clone());

@@ -1,7 +1,7 @@
 //! Reads the rows of a memory source, either the current ones or those of one moment.
 //!
-//! Readers may lag behind the log (`World::with_lagging_readers`). Then `visible` waits until the test calls
-//! `World::settle`. A frozen store always shows the same moment.
+//! Readers may lag behind the log (`World::with_lagging_readers`). In that case `Store::visible` waits until the test
+//! calls `World::settle`. A frozen store always shows the same moment.
 
 use std::sync::Arc;
 
@@ -43,8 +43,8 @@ impl Reader {
     }
 }
 
-/// Fills `batch` with the rows after the position `after` until it has `full` bytes, and marks the end of the page.
-/// `rows` are all rows of the range, in order.
+/// Fills `batch` with one page of `rows`, which are all rows of the range in key order. The page begins after the
+/// position `after`, and ends once the batch has `full` bytes. Marks the end of the page in the batch.
 pub(super) fn page<'r>(
     mut batch: Batch,
     range: &Range,

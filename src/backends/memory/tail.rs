@@ -1,9 +1,9 @@
 //! The stream of a memory source. It delivers transactions in order, and finishes a shard before it begins the shard's
 //! children.
 //!
-//! A batch holds consecutive changes of one shard, and ends when it is full. So it may end within a transaction; then
-//! the next batch continues there. An empty transaction becomes an empty batch, which serves as a keepalive. `next` is
-//! cancel-safe: it advances only after it has got a batch from the pool.
+//! A batch holds consecutive changes of one shard, and ends when it is full. So a transaction may span several batches.
+//! An empty transaction becomes an empty batch, which serves as a keepalive. `Tail::next` is cancel-safe: the tail
+//! advances only after the pool has given it a batch.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

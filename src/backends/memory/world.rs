@@ -27,9 +27,9 @@ pub enum Write {
     /// Sets the first field of a row. The log gets a patch that omits the second field. Does nothing if the row does
     /// not exist.
     Touch(u16, Vec<u8>, Vec<u8>),
-    /// Moves a row from the first key to the second, and sets its first field. The log gets a patch that names both
-    /// keys, then the delete of the old key. Does nothing if the old key does not exist, or if the new one does. Needs
-    /// a world with one open shard.
+    /// Moves a row from the first key to the second key, and sets the row's first field. The log gets a patch that
+    /// names both keys, then a delete of the old key. Does nothing unless the old key exists and the new key is free.
+    /// Needs a world with one open shard.
     Move(u16, Vec<u8>, Vec<u8>, Vec<u8>),
     /// Removes a row. Does nothing if the row does not exist.
     Delete(u16, Vec<u8>),
@@ -105,7 +105,7 @@ pub(super) struct State {
     lineages: u64,
     lagging: bool,
     pub(super) freezes: bool,
-    /// Number of the newest transaction when the source last returned its head.
+    /// The number of the newest transaction, as of the last time that the source reported its head.
     pub(super) last_head: u64,
     /// Counts how often all connections broke, so that open tails notice it.
     pub(super) connection: u64,
@@ -113,7 +113,7 @@ pub(super) struct State {
     pub(super) batch_bytes: usize,
     /// The pool that the newest tail takes its batches from.
     pub(super) pool: Option<Pool>,
-    /// The head at the first pin, which created the slot.
+    /// The checkpoint at which the slot was created.
     pub(super) slot_start: Checkpoint,
     pub(super) faults: Faults,
 }
@@ -343,7 +343,7 @@ impl World {
         self.lock().pool.clone()
     }
 
-    /// Returns the head at the first pin, which created the source's slot.
+    /// Returns the checkpoint at which the source's slot was created.
     pub fn slot_start(&self) -> Checkpoint {
         self.lock().slot_start.clone()
     }

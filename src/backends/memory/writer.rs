@@ -131,7 +131,7 @@ impl MemoryWriter {
         Self { sink, stream, lane, epoch, connection, staged: false, with_stage: None, highest_sent }
     }
 
-    /// Opens a new connection if the last one broke. Fails if staged changes were lost with it.
+    /// Opens a new connection if the last one broke. Fails if the broken connection had staged changes, which are lost.
     fn reconnect(&mut self) -> Result<()> {
         let mut state = self.sink.lock();
         if state.connections.get(&self.connection).is_some_and(|connection| !connection.lost) {

@@ -1,9 +1,9 @@
 //! Shows the rows of PostgreSQL tables as columns with JSON values. Pure.
 //!
-//! A body holds each value in its text form or in its binary form, as the `send` functions in PostgreSQL's
-//! `src/backend/utils/adt` write it. For the types in [`TYPES`], both forms give the same JSON. A value of any other
-//! type is not decoded: the JSON shows its text, or the bytes of its binary form. A value that JSON cannot hold, such
-//! as `NaN` or `infinity`, is null.
+//! A body (an encoded row) holds each value in text or binary form. The `send` functions in PostgreSQL's
+//! `src/backend/utils/adt` define the binary forms. For the types in [`TYPES`], both forms give the same JSON. A value
+//! of any other type is not decoded: the JSON shows its text, or the bytes of its binary form. A value that JSON cannot
+//! hold, such as `NaN` or `infinity`, is null.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

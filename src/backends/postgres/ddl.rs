@@ -109,9 +109,8 @@ pub fn after_load(shape: &Shape) -> Vec<String> {
     statements
 }
 
-/// Returns the statements that create Teleport's table `backend_version` and write schema version 2 into it. Teleport
-/// reads that version at its first start. Run them last: Teleport does not start while `kv` exists and
-/// `backend_version` does not.
+/// Returns the statements that create Teleport's table `backend_version` and write schema version 2 into it. Run them
+/// after creating `kv`. Teleport fails to start if `kv` exists but `backend_version` is missing.
 pub fn teleport_version(schema: &str) -> Vec<String> {
     version_table(&qualified(schema, "backend_version"), 2)
 }

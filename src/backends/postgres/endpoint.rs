@@ -60,7 +60,7 @@ pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Sid
 }
 
 /// Returns a store that reads the current rows of one side. For a destination in the raw layout, the store also
-/// connects to `raw_source`. The source's tables determine the keys, and whether bodies are text or binary.
+/// connects to `raw_source`. From the source it learns each table's key and row format (text or binary).
 fn store(
     endpoint: &postgres::Endpoint,
     raw_source: Option<&postgres::Endpoint>,

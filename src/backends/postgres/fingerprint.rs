@@ -1,4 +1,4 @@
-//! Computes and compares fingerprints of a table's definition. A difference can show that the stream lacks changes.
+//! Computes and compares fingerprints of a table's definition, to detect row changes that are missing from the stream.
 //!
 //! The stream lacks changes in two cases, and the server reports neither:
 //! - A table was taken out of the publication and added again. The changes in between never arrive.
@@ -6,18 +6,17 @@
 //!   `alter column … type … using …` with the same type, a column that was dropped and added again, two columns that
 //!   swapped names, a renamed enum label.
 //!
-//! So driftless compares the present fingerprint with the one from the last copy. If the stream may lack changes, there
-//! is a gap, and driftless compares all tables with the source.
+//! So driftless compares a table's current fingerprint with its fingerprint at the last copy. If row changes may be
+//! missing, that is a gap: driftless then compares all tables of the destination with the source.
 //!
 //! Invariants:
-//! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
-//!   enum label, `TRUNCATE`.
+//! - A schema change that driftless applies to the destination is not a gap: a column added without a table rewrite, a
+//!   new enum label, `TRUNCATE`.
 //! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
-//!   Comparing all tables would be wasted work.
-//! - A change that stops the stream until an operator applies it to the destination is not a gap: a column that was
-//!   dropped, renamed or given another type.
+//! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
+//!   repeats it at the destination.
 //! - If in doubt, a change counts as a gap.
-//! - Later releases read the fingerprints of earlier ones. They compare only parts that both fingerprints have.
+//! - A release can read the fingerprints of earlier releases. It compares only parts that both fingerprints have.
 //!
 //! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Each name in it is hashed to four
 //! hexadecimal digits:
@@ -123,8 +122,8 @@ fn is_newer(before: &str, now: &str) -> bool {
     precedes(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
 }
 
-/// Parses a fingerprint's part `c` into the name, type and `+` flag of each column, indexed by `attnum`. The flag means
-/// that the catalog holds the column's value for rows that existed before the column was added.
+/// Parses a fingerprint's part `c` into the name, type and `+` flag of each column, indexed by `attnum`. `+` means that
+/// rows older than the column do not store its value: the catalog holds one value for them all.
 fn columns(part: &str) -> Vec<(&str, &str, bool)> {
     fn column(text: &str) -> (&str, &str, bool) {
         let (name, rest) = text.split_at_checked(4).unwrap_or((text, ""));
@@ -146,8 +145,8 @@ fn has_changed_type(before: &str, now: &str) -> bool {
     columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
 }
 
-/// Whether a table rewrite may have written a column's values into existing rows. True if a new column lacks the `+`
-/// flag, or if an old column has lost the flag. See [`columns`] for the flag's meaning.
+/// Whether a table rewrite may have written a column's values into existing rows. True if a column lacks the `+` flag
+/// in `now`, and either is new or had the flag in `before`. [`columns`] explains the flag.
 fn has_backfilled_column(before: &str, now: &str) -> bool {
     let before = columns(before);
     let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);

@@ -3,8 +3,8 @@
 //! - `settings` reads the configuration; [`options`] holds the settings of one endpoint; [`conn`] connects with them.
 //! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
-//! - [`name`] is a table's name, [`shape`] its definition, [`rowcodec`] the encoding of its rows, in Teleport's layout
-//!   and in the raw one. [`audit`] converts the rows of Teleport's audit log. `columns` shows rows as JSON.
+//! - [`name`] is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
+//!   raw layout. [`audit`] converts the rows of Teleport's audit log. `columns` shows rows as JSON.
 //! - [`catalog`] reads table definitions from a server; [`ddl`] creates the same tables on another one.
 //! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
 //!   replication stream.

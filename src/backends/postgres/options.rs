@@ -13,8 +13,8 @@ use crate::yaml::Secret;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
-/// LIMIT: length of the hash at the end of a shortened or altered slot name, in hexadecimal digits. 32 bits are enough
-/// to keep the names of one server's few streams unique.
+/// LIMIT: length of the hash at the end of a shortened or altered slot name, in hexadecimal digits. A server has few
+/// streams, so 32 bits are enough to keep their slot names distinct.
 const HASH_DIGITS: usize = 8;
 
 /// How a connection authenticates: the values of Teleport's `auth_mode`.
@@ -36,14 +36,14 @@ pub struct Options {
     pub conn_string: String,
     /// Connection string of the change feed, if the feed has its own (Teleport's `change_feed_conn_string`).
     pub change_feed_conn_string: Option<String>,
-    /// `conn_string` and `change_feed_conn_string`, with their `${file:…}` references. driftless reads these files
-    /// again, because a password may change while a stream runs.
+    /// `conn_string` and `change_feed_conn_string` as configured, with their `${file:…}` references. driftless rereads
+    /// the referenced files, because a password may change while a stream runs.
     pub secrets: Vec<Secret>,
     /// How connections authenticate.
     pub auth_mode: AuthMode,
     /// The layout of the items in the database.
     pub layout: Layout,
-    /// Whether the database holds Teleport's audit events. Then `layout` is raw, and `tables` names Teleport's tables.
+    /// Whether the database holds Teleport's audit events. If so, `layout` is raw and `tables` names the audit tables.
     pub is_audit: bool,
     /// Whether other pipelines write to the same tables, each with its own share of the keys. See
     /// [`crate::model::Slice`].
@@ -64,8 +64,8 @@ pub struct Options {
     pub manage_publication: bool,
     /// The most WAL that the replication slot may retain at the source, in bytes.
     pub max_retained: u64,
-    /// Whether a local journal buffers changes for a slow sink. If so, the slot may retain up to twice `max_retained`,
-    /// as long as the journal makes progress.
+    /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice `max_retained`,
+    /// as long as the slot's confirmed position keeps advancing.
     pub is_relayed: bool,
 }
 
@@ -92,8 +92,8 @@ impl Options {
         }
     }
 
-    /// Returns the layout to use for creating a missing database. An audit database gets the Teleport layout, because
-    /// Teleport creates its audit database and its backend database with the same settings.
+    /// Returns the layout that decides the settings for creating a missing database. For an audit database, returns the
+    /// Teleport layout: Teleport creates its audit database with the same settings as its backend database.
     pub fn database_layout(&self) -> Layout {
         if self.is_audit { Layout::Teleport } else { self.layout }
     }

@@ -186,7 +186,7 @@ fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
 /// Iterates over the columns of the raw key `key`, in key order.
 ///
 /// # Errors
-/// An item is Corrupt if `key` is not a key of a table with this `shape`.
+/// The iterator yields Corrupt if `key` is not a key of a table with this `shape`.
 pub fn key_columns<'a>(shape: &Shape, key: &'a [u8]) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
     let (flat, mut left, mut rest) = (shape.flat_key, shape.key.len(), key);
     std::iter::from_fn(move || {

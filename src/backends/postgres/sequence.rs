@@ -1,9 +1,9 @@
 //! Presents the values of sequences as rows of a virtual table.
 //!
-//! driftless streams, copies and compares sequences like rows: the key is the sequence's name, the body its last value.
-//! The destination's sequence is correct if it has reached or passed the source's value. To decide that, driftless must
-//! know whether the sequence counts up or down, so the destination's body also holds the increment. If the destination
-//! lacks a sequence, its row has an empty body and counts as correct.
+//! driftless streams, copies and compares sequences like rows. The key is the sequence's name, and the body is its last
+//! value. The destination's sequence is correct if it has reached or passed the source's value. A sequence may count up
+//! or down, so the destination's body also holds the increment. If the destination lacks a sequence, the sequence's row
+//! has an empty body and counts as correct.
 
 use std::sync::Arc;
 

@@ -31,8 +31,8 @@ pub struct Shape {
     pub oid: u32,
     /// Whether encoded rows and keys are in binary form, not in text form. All tables of a source use the same form.
     pub binary: bool,
-    /// Whether other servers can read the binary form of every column. They cannot if it holds object ids of
-    /// user-defined types, which differ between servers.
+    /// Whether other servers can read the binary form of every column. False if a binary form holds object ids of
+    /// user-defined types, because these ids differ between servers.
     pub portable: bool,
     /// Whether an encoded key is just the bytes of the one key column, without a length prefix (the Teleport layout).
     pub flat_key: bool,
@@ -52,12 +52,12 @@ pub struct Shape {
     pub identity_index: Option<String>,
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
-    /// The table's file numbers (`relfilenode`) if the server has ever rewritten the table, otherwise empty. Changed
-    /// numbers show a new rewrite. A rewrite moves the value of [`Column::older`] from the catalog into the rows.
-    /// `None` if an earlier release of driftless recorded the shape.
+    /// The table's file numbers (`relfilenode`), which change when the server rewrites the table. Empty if the table
+    /// was never rewritten; `None` if an earlier release of driftless recorded the shape. Rewrites matter because they
+    /// move the value of [`Column::older`] from the catalog into the rows.
     pub rewritten: Option<String>,
-    /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Not
-    /// serialized: set only when a stream's table is read from the catalog.
+    /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Set
+    /// only if a store reads the table for a stream that follows the source. Not serialized.
     #[serde(skip)]
     pub published: String,
     /// Object id and file number of the table, and object id of its TOAST table (0 for none). For a partitioned table,
@@ -289,8 +289,8 @@ impl Column {
         format!("pg_catalog.textin({}({}))", self.output, self.plain())
     }
 
-    /// Returns an SQL expression for the column. Casts a domain to its base type, because `enum_out` and `enum_send`
-    /// accept no domain over an enum.
+    /// Returns an SQL expression for the column. If the column's type is a domain, casts it to the base type:
+    /// `enum_out` and `enum_send` refuse a domain that is based on an enum.
     pub fn plain(&self) -> String {
         let base = self.domain_over.as_ref().map(|base| format!("::{base}")).unwrap_or_default();
         quoted(&self.name) + &base

@@ -1,9 +1,9 @@
 //! Writes a stream to a PostgreSQL database, the destination.
 //!
 //! The sink keeps its records (checkpoints, and who owns each lane) in schema `driftless` of the destination database.
-//! So one transaction commits the data and its checkpoint, and an operator can read the records with psql. Invariant:
+//! So one transaction commits the data and its checkpoint, and an operator can read the records with psql. Invariants:
 //! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
-//! database. It never alters a table that it did not create, except to add new columns of the source's table.
+//! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
 
 pub mod build;
 pub mod claim;
@@ -33,12 +33,12 @@ use crate::store::Store;
 
 /// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
 const CHANGES: usize = 32_768;
-/// LIMIT: bytes in one commit. Larger commits were no faster in measurements, and they hold row locks longer. Much
-/// smaller commits would write hot rows more often: a row that changes several times within one commit is written once.
+/// LIMIT: bytes in one commit. Larger commits were no faster in tests, and hold row locks longer. Much smaller commits
+/// would cause more writes, because a commit writes each row only once, however often the row has changed.
 const BYTES: usize = 12 << 20;
-/// LIMIT: the size of a commit is at most the memory budget divided by this number. A commit is in memory three times:
-/// as rows, as statement parameters and as socket data. Meanwhile a second commit may be in flight, and the lane
-/// collects a third.
+/// LIMIT: a commit may use the memory budget divided by this number. Memory holds three copies of a commit: rows,
+/// statement parameters and socket data. Meanwhile a second commit may be in flight, while the lane collects a third
+/// commit.
 const MEMORY_SHARE: usize = 8;
 
 /// A PostgreSQL database that receives a stream.

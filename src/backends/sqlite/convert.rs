@@ -1,4 +1,4 @@
-//! Reads and writes Teleport's items in SQLite's bodies. Expiries have nanoseconds, and a revision can be any text.
+//! Converts between Teleport's items and SQLite bodies. Expiry times keep their nanoseconds. Revisions can be any text.
 
 use std::borrow::Cow;
 

@@ -38,7 +38,7 @@ const MAX_KEYS: usize = 2_000_000;
 const PAGE: usize = 1 << 18;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The placeholder digest for a key that no pass has seen yet, but that a first copy or a repair has read.
+/// The placeholder digest for a key that a first copy or a repair has read before any pass saw the key.
 const UNSEEN: u64 = 0;
 
 /// The keys of the table, each with the digest of its row. Shared with the other readers of the table.
@@ -76,7 +76,7 @@ pub(super) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
 pub(super) struct Digests {
     pub(super) keys: Arc<Keys>,
     pub(super) pass: u64,
-    /// The file's signature (the bytes that a commit changes). `None` if a commit may have happened during the pass.
+    /// The file's signature, which changes with each commit. `None` if a commit may have happened during the pass.
     pub(super) signature: Option<Signature>,
 }
 

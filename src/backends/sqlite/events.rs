@@ -18,7 +18,7 @@ use crate::model::Micros;
 
 const ATTEMPT: &str = "read table events";
 
-/// LIMIT: the most events of a page. Reading them takes a few milliseconds, and Teleport may be waiting to write.
+/// LIMIT: maximum number of events in a page. Reading them takes a few milliseconds, and may delay Teleport's writes.
 const PAGE_EVENTS: usize = 4096;
 
 /// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `cursor`. `now`: our clock,

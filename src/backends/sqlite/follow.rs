@@ -197,9 +197,9 @@ impl Follower {
         true
     }
 
-    /// Starts a new generation of the log, after Teleport has emptied the idle log: the old partition ends, and a new
-    /// one begins. Sends the new partition's start first, and the old one's end in the next batch. So after a crash
-    /// between the two batches, the checkpoint names the new partition.
+    /// Starts a new generation of the log, after Teleport has emptied the idle log. Each generation is a partition.
+    /// `batch` begins the new partition, and the next batch ends the old partition. With this order, the checkpoint
+    /// names the new partition even after a crash between the two batches.
     fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;

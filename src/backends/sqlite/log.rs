@@ -3,15 +3,15 @@
 //! Teleport gives each change the next id (`max + 1`) and removes rows that are older than ten minutes. Our position is
 //! the last row that driftless has read. Any one of these facts proves that no change was missed:
 //! - The row at our position still exists. Then Teleport has removed no later row.
-//! - The row with the next id was created less than ten minutes after the row at our position. Teleport had not yet
-//!   removed the older row by then, so the ids have not restarted, and the newer row is the next change.
+//! - The row with the next id was created less than ten minutes after the row at our position. So our row still existed
+//!   at that time, and the ids cannot have restarted in between. The newer row is therefore the next change.
 //! - driftless read the log to its end less than five minutes ago. Then all later changes are still there. If the log
 //!   is now empty, or its ids start again at 1, Teleport has only emptied an idle log. A new generation begins.
 //!
 //! Without such a proof, the position is lost. driftless then compares the whole table rather than miss a change.
 //!
-//! The position is also lost if a person has changed rows without writing an event. The file counts its commits, and
-//! each commit of Teleport adds or removes at least one event. So more commits than such events reveal the change.
+//! The position is also lost if a person has changed rows without writing an event. To detect that, driftless compares
+//! the file's commit counter with the log: each commit of Teleport adds or removes at least one event.
 //!
 //! The position contains the time at which driftless last saw the end of the log. So a restarted tail can prove as much
 //! as one that never stopped. There is no clock here: the caller passes all times.
@@ -20,8 +20,8 @@ use super::time;
 
 const SECOND: i128 = 1_000_000_000;
 
-/// Teleport cannot trim an unread event within this time after driftless has read the log to its end. LIMIT: half of
-/// the ten minutes for which Teleport keeps rows, because clocks may differ.
+/// LIMIT: after reading the log to its end, driftless assumes for this long that Teleport has removed no newer event.
+/// Teleport keeps events for ten minutes. This limit is half of that, because clocks may differ.
 pub const RECENT: i128 = 300 * SECOND;
 
 /// The lowest age at which Teleport may remove a row. LIMIT: half a minute below Teleport's ten minutes, because clocks
@@ -43,8 +43,8 @@ pub struct SeenEnd {
     pub first: Option<u64>,
 }
 
-/// A position in the log, right after one row. Its text is `<id>/<created>`. If that row was the newest when driftless
-/// read it, the fields of [`SeenEnd`] follow: `/<when>/<counter>/<first>`. Each part has a fixed width, so that
+/// A position in the log, right after one row. The text form is `<id>/<created>`. If driftless has seen the log end at
+/// this row, the fields of [`SeenEnd`] follow: `/<at>/<counter>/<first>`. Each part has a fixed width, so that
 /// positions sort by bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPosition {
@@ -109,7 +109,7 @@ pub struct LogState {
     pub created_at_position: Option<i128>,
     /// The id of the first row after our position.
     pub next: Option<u64>,
-    /// The file's change counter. In WAL mode not every commit raises it, but only a restore lowers it.
+    /// The file's change counter. Commits raise it, though not always in WAL mode. Only a restore lowers it.
     pub counter: u32,
     /// Whether `counter` rises by one for each commit of Teleport, and for nothing else. False in WAL mode, or if
     /// driftless also writes to this file.
@@ -179,8 +179,8 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
 pub(super) const GAP: &str = "changes are missing in the log after the last one that driftless read";
 const BY_HAND: &str = "the file was changed without an event, for example with `sqlite3`";
 
-/// Returns whether rows were changed without an event. Counts the commits since driftless last saw the end of the log.
-/// Each commit of Teleport adds or removes an event, so there must not be more commits than such events.
+/// Returns whether rows were changed without an event since driftless last saw the end of the log. Each commit of
+/// Teleport adds or removes an event. So the result is true if the commits outnumber those events.
 fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
     let Some(seen) = cursor.seen.filter(|_| look.counts) else { return false };
     let explained = match (look.ends, seen.first) {

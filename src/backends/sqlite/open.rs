@@ -1,7 +1,7 @@
 //! Checks the configured path of a SQLite backend, before driftless opens the database.
 //!
-//! A wrong directory must not pass for an empty backend, as it does in `teleport backend clone`. So driftless reports
-//! an error that says where the database probably is. Only a destination's file may be missing.
+//! `teleport backend clone` mistakes a wrong directory for an empty backend. driftless instead reports an error that
+//! says where the database probably is. Only a destination's file may be missing.
 
 use std::fs;
 use std::path::Path;
@@ -46,8 +46,8 @@ pub fn locate_early(options: &Options, role: Role) -> Result<Option<Reader>> {
     }
 }
 
-/// Rejects three wrong values of `path`: a file, Teleport's data directory, and its subdirectory `proc`, which holds
-/// the identity of the Teleport process.
+/// Fails if `path` is a file, Teleport's data directory, or a directory named `proc`. In `proc`, Teleport keeps the
+/// identity of its process, which must never be copied.
 fn check_path(path: &Path) -> Result<()> {
     let wrong = |why: String| Err(Error::config(format!("cannot open {}: {why}", path.display())));
     let meant = path.join("backend");

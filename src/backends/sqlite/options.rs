@@ -19,8 +19,8 @@ pub enum Sync {
     Off,
     /// A power cut can lose the newest commits in WAL mode, and (rarely) break a file that is not in WAL mode.
     Normal,
-    /// Teleport's default: a commit is on the disk when it returns. But in journal mode DELETE, a power cut right after
-    /// a commit can bring the deleted journal back. SQLite then undoes the commit.
+    /// Teleport's default: SQLite syncs each commit to the disk. But in journal mode DELETE, a power cut right after a
+    /// commit can bring the deleted rollback journal back. SQLite then undoes the commit.
     Full,
     /// Like `Full`, and SQLite also syncs the directory after it has deleted the journal. Our default, because the
     /// source may forget changes as soon as they are committed here.

@@ -37,8 +37,7 @@ use super::lock;
 use super::watch::{FileId, Signature, Watch, beside};
 use crate::error::{Error, Fault, Result};
 
-/// LIMIT: idle connections that are kept: enough for a scan and a handful of gets at the same time. Others are closed
-/// after use.
+/// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
 const KEPT: usize = 4;
 
 /// Reads one database file.
@@ -76,8 +75,8 @@ pub struct View<'a> {
     pub revision: &'static str,
 }
 
-/// LIMIT: how many times a reader tries to get a lock at intervals of 100 µs. After that, it tries every millisecond.
-/// The quick tries take about 20 ms, and a commit that syncs its file rarely takes longer.
+/// LIMIT: how many times a reader retries a lock with a pause of 100 µs. Later retries pause for a millisecond. The
+/// quick retries take about 20 ms in total, and a writer's commit rarely takes longer, even with a sync.
 const QUICK_TRIES: i32 = 128;
 
 enum OpenMode {

@@ -140,9 +140,9 @@ fn divide(connection: &Connection, claim: &Claim, old: u16) -> Result<()> {
     Ok(())
 }
 
-/// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`.
-/// `highest_sent`: the highest commit number that the engine has sent to the writer. Returns `Landed` if the commit was
-/// already applied, so that nothing is left to do.
+/// Raises the lane's commit number from `number - 1` to `number`, if the lane still has the epoch `epoch`. Returns
+/// `Landed` if the commit was already applied: the caller must then write nothing. `highest_sent` is the highest commit
+/// number that the engine has sent to the writer.
 pub fn raise_number(
     connection: &Connection,
     stream: &StreamId,

@@ -1,5 +1,5 @@
-//! Buffers rows between a read transaction and a batch. The transaction's closure may run more than once, so it must
-//! not touch the batch itself.
+//! A buffer for the rows that a read transaction returns. `Reader::read` may run a transaction more than once, so the
+//! transaction fills this buffer, and the caller moves the rows into a batch afterwards.
 
 use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};

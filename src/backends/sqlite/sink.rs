@@ -99,8 +99,8 @@ impl Sink for SqliteSink {
     }
 }
 
-/// Removes the record of a stream, and our tables if no other stream has a record. Fails if a lane was claimed since
-/// `seen` was read.
+/// Removes the record of a stream. If that was the last record, also drops driftless' own tables. `seen` is the record
+/// that the caller read earlier: fails if a process has claimed a lane since then.
 fn forget(options: &Options, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
     if locate(options, Role::Sink)?.is_none() {
         return Ok(());

@@ -36,7 +36,7 @@ pub(super) struct SourceState {
     pub(super) generation: u64,
     /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
     pub(super) lost: bool,
-    /// The tail's position, and when it was last seen to be the end of the log. `None` while no tail is open.
+    /// The tail's position, and when the tail last saw the log end at this position. `None` while no tail is open.
     pub(super) cursor: Option<(LogPosition, Option<Instant>)>,
     /// The cached head. It is valid until the file's signature changes.
     head: Option<(Signature, Checkpoint)>,
@@ -49,8 +49,7 @@ pub(super) struct SourceState {
     pub(super) needs_pass: bool,
     /// With `events_off`: the number of the newest scan (pass).
     pub(super) started: u64,
-    /// With `events_off`: the highest scan number that `head` has returned. The tail must keep scanning the table until
-    /// it has completed the scan with this number.
+    /// With `events_off`: the highest scan number that `head` has returned. The tail must complete that scan.
     pub(super) requested: u64,
     /// With `events_off`: the file's signature at the last scan, and that scan's number. The scan is up to date until
     /// the signature changes.
@@ -74,8 +73,8 @@ impl Shared {
         }
     }
 
-    /// With `events_off`: takes the row digests of scan number `pass` out of the shared state, for a new tail. Fails if
-    /// this process does not have them.
+    /// With `events_off`: removes the row digests of scan number `pass` from the shared state, and returns them for a
+    /// new tail. Fails if this process does not have these digests.
     fn digests(&self, pass: u64) -> Result<Digests> {
         let mut state = self.lock();
         let digests = state.digests.take().filter(|digests| digests.pass == pass);

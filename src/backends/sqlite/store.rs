@@ -167,7 +167,7 @@ impl Page {
         Ok(Self { after, from, to })
     }
 
-    /// Creates a page of a scan of the whole table. It begins after the key `after`, or with the table's first key.
+    /// Describes the page that follows the key `after` in a scan of the whole table. `None` means the first page.
     pub(super) fn starting_after(after: Option<Vec<u8>>) -> Self {
         Self { after, from: Vec::new(), to: Vec::new() }
     }

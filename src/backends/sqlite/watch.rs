@@ -1,8 +1,8 @@
 //! Notices that a database changed, without taking a lock.
 //!
-//! A reader's lock makes a writer in rollback mode wait and then sleep, so a check for changes must not take one.
-//! Instead it reads plain bytes. In the rollback modes, that is the file change counter in the database header. In WAL
-//! mode, it is the header of the wal-index in `-shm`, which each commit rewrites
+//! A reader's lock can make a writer wait, so a check for changes must take no lock. The check reads a few bytes of the
+//! files directly. In the rollback modes, it reads the file change counter in the database header. In WAL mode, it
+//! reads the header of the wal-index in `-shm`, which each commit rewrites
 //! (<https://www.sqlite.org/fileformat2.html>, §1.3.7 and §4).
 //!
 //! **Descriptors are never closed while the file exists.** POSIX drops *all* locks that a process holds on a file when

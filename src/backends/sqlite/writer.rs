@@ -2,9 +2,9 @@
 //! this, because calls to SQLite block.
 //!
 //! A commit is one transaction. It raises the lane's commit number, then writes the data, then the positions. It writes
-//! nothing if it was already applied, and fails if another process owns the lane. Staging changes opens the transaction
-//! early, and their commit ends it. A failed commit is rolled back as a whole. Until the engine retries that commit,
-//! all later commits fail with a transient error.
+//! nothing if it was already applied, and fails if another process owns the lane. If the engine stages changes, the
+//! transaction begins then, and stays open until the commit. The writer rolls a failed commit back as a whole. Until
+//! the engine retries that commit, all later commits fail with a transient error.
 //!
 //! Like Teleport, the writer also adds a row to `events` for each change: another driftless may follow the copy, or
 //! Teleport may start on it. Commits remove events that are older than ten minutes, in small steps. The newest event
@@ -40,8 +40,7 @@ use crate::source::Fut;
 /// How long events are kept, here and by Teleport.
 const KEEP_EVENTS: Duration = Duration::from_secs(600);
 const TRIM_EVERY: Duration = Duration::from_secs(5);
-/// LIMIT: the most old events that one commit removes. That takes a few milliseconds, and is more than a usual commit
-/// adds.
+/// LIMIT: maximum number of old events that one commit removes, in a few milliseconds. A usual commit adds fewer.
 const TRIM_ROWS: u32 = 20_000;
 
 type Answer = oneshot::Sender<Result<()>>;

@@ -44,7 +44,7 @@ impl Cluster {
         }
     }
 
-    /// Reads the section `teleport:`. The argument `storage` has default keys, which `teleport.storage` overrides.
+    /// Reads the section `teleport:`. The argument `storage` provides defaults for the keys of `teleport.storage`.
     pub(super) fn read(teleport: &Keys, storage: Keys) -> Result<Self> {
         let data_dir = teleport.text("data_dir")?.unwrap_or_else(|| "/var/lib/teleport".to_owned());
         if !data_dir.starts_with('/') {

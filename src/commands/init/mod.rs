@@ -60,8 +60,8 @@ pub struct Written {
     pub warnings: Vec<String>,
 }
 
-/// Returns the configuration, and saves it if the request names a file. If an audit table needs a stream, calls
-/// `may_enable_streams` once.
+/// Returns the configuration, and saves it if the request names a file. If an audit table needs DynamoDB Streams, calls
+/// `may_enable_streams` once, to ask whether driftless may turn them on.
 ///
 /// # Errors
 /// Config, if an input is invalid, if no backend can be copied, or if the file exists. Also if the configuration holds

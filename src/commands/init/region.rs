@@ -51,7 +51,7 @@ fn without_old_region(mut bucket: Uri, source: &Uri, notes: &mut Vec<String>) ->
     bucket
 }
 
-/// Returns whether an endpoint serves only the old region. Always adds a note on which endpoint `dst` will use.
+/// Returns whether `dst` must omit `endpoint` because it serves only the old region. Adds a note in either case.
 fn drops_endpoint(endpoint: &str, old_region: Option<&str>, notes: &mut Vec<String>) -> bool {
     let is_regional = endpoint.contains(".amazonaws.com") || old_region.is_some_and(|old| endpoint.contains(old));
     notes.push(match is_regional {

@@ -110,8 +110,8 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
     })
 }
 
-/// Adds `https://` to an `endpoint` that has no scheme. Sets `insecure: true` if the endpoint is unencrypted. driftless
-/// requires both, although Teleport does not.
+/// Adapts `endpoint` to driftless, which is stricter than Teleport. Adds `https://` if the endpoint has no scheme. Sets
+/// `insecure: true` if the endpoint is unencrypted.
 fn with_scheme(keys: &Keys) -> Keys {
     match keys.str("endpoint") {
         Some(host) if !host.contains("://") => keys.clone().set_text("endpoint", format!("https://{host}")),
@@ -161,8 +161,8 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("`{side}` {note}")).collect()
 }
 
-/// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. Replaces a map by an empty
-/// one: no setting accepts a map, so the validation refuses it anyway.
+/// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. A map is emptied instead
+/// of escaped: no setting accepts a map, so the validation refuses the map anyway.
 fn literal(value: &Value) -> Value {
     match value {
         Value::Text(text) => Value::Text(text.replace("${", "$${")),

@@ -16,10 +16,10 @@ use crate::objects::layout::is_session;
 
 /// The pauses before a session is checked again. Teleport writes thumbnails and summaries after the announcement.
 const RECHECKS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(600)];
-/// LIMIT: entries in the queue, 3 MB in all. Once the queue is half full, copied sessions are not checked again.
+/// LIMIT: entries in the queue, 3 MB in all. Once the queue is half full, it schedules no more [`RECHECKS`].
 const CAPACITY: usize = 20_000;
 
-/// A scheduled check that copies the missing objects of one session.
+/// A scheduled task: list the objects of one recorded session, and copy those that the destination lacks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Check {
     due: Instant,

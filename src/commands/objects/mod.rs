@@ -39,7 +39,7 @@ pub struct ObjectRoute {
     /// The pipeline's status.
     pub status: Shared,
     copier: Arc<Copier>,
-    /// Both sides, if they hold audit log files.
+    /// The audit log files of the source and the destination. `None` if the pipeline copies other objects.
     logs: Option<tokio::sync::Mutex<Logs>>,
     /// Called with the session id whenever an event in a copied audit log file announces a new recording.
     pub announce: Arc<dyn Fn(&str) + Send + Sync>,

@@ -42,7 +42,7 @@ const FIRST_WAIT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: the longest pause between two attempts while a side does not answer.
 const DOWN_PAUSE: Duration = Duration::from_secs(5);
-/// LIMIT: how many times to retry a session that has no objects. The audit event may arrive before the recording.
+/// LIMIT: retries if an announced session has no objects yet. Its audit event may arrive before its recording.
 const EMPTY_RETRIES: u32 = 3;
 
 /// The audit pipeline that announces new recordings to a pipeline of objects.

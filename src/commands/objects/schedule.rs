@@ -1,7 +1,7 @@
 //! Decides when a pipeline lists its objects, and up to which time its copy is complete. Pure.
 //!
-//! A listing proves that the copy has every object from before the listing began. After that, announcements keep the
-//! copy complete, as long as the pipeline misses none.
+//! After a listing, the copy has every object that existed when the listing began. Audit events then *announce* each
+//! new recording. So the copy stays complete as long as the pipeline misses no announcement.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ impl Schedule {
         is_older(self.complete, self.max_age).then_some(listing)
     }
 
-    /// Records a successful listing. `announced` is the state of the announcements when it began.
+    /// Records a successful listing that began at `begun`. `announced` is the state of the announcements at that time.
     pub(super) fn finish(&mut self, listing: Listing, begun: Micros, announced: Option<Announced>) {
         if listing == Listing::Full {
             self.listed = Some((begun, announced.map(|announced| announced.losses)));

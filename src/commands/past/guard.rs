@@ -1,5 +1,5 @@
-//! Refuses destinations that `replay` and `restore` must not write to. If the user forces them to write to a pipeline's
-//! copy, marks that copy as overwritten.
+//! Refuses destinations that `replay` and `restore` must not write to. With `--force`, these commands may write to the
+//! copy that a pipeline maintains. This module then marks that copy as overwritten.
 
 use std::sync::Arc;
 
@@ -87,8 +87,8 @@ impl PastRun<'_> {
         ))
     }
 
-    /// Fails if the destination holds items that the current filters leave out. Call it before an unfinished run starts
-    /// over with changed filters: the new run would not remove the items that the old run wrote.
+    /// Fails if the destination holds items that the current filters leave out. Call it before you restart an
+    /// unfinished run with changed filters: the new run would not remove such items if the old run wrote them.
     ///
     /// # Errors
     /// Config, if there are such items.

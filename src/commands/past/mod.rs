@@ -1,9 +1,9 @@
 //! The common part of `replay` and `restore`: a temporary pipeline that writes a range of the journal to the
 //! destination. At the end, the pipeline removes its record from the destination.
 //!
-//! This pipeline has its own stream name, separate from the configured pipeline. Its claim stores the range in the
-//! destination. So an interrupted run resumes with the same range, and a different request is refused meanwhile. The
-//! configured source is never contacted.
+//! The temporary pipeline is named `<pipeline>-replay` or `<pipeline>-restore`. When it claims its stream, it saves the
+//! range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
+//! request until that run has finished. These commands never contact the configured source.
 
 mod guard;
 mod wrappers;
@@ -104,8 +104,8 @@ impl<'c> PastRun<'c> {
     /// Finds the journal of a pipeline. Changes nothing.
     ///
     /// # Errors
-    /// Config, if the pipeline has no journal, if the journal belongs to another source, or if another pipeline has the
-    /// name that this stream would get.
+    /// Config, if the pipeline has no journal, or if the journal belongs to another source. Also if a configured
+    /// pipeline is named `<pipeline>-<verb>`, because this command saves its progress under that name.
     pub(super) fn new(config: &'c Config, configured: &'c Configured, verb: &'static str, force: bool) -> Result<Self> {
         let name = format!("{}-{verb}", configured.name);
         if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
@@ -226,8 +226,8 @@ impl<'c> PastRun<'c> {
     }
 
     /// Opens a route from the journal to the destination. `past` provides the changes, and `store` provides the items
-    /// of the snapshot, if any. The route's scope includes the range `covers` and the filter. The destination stores
-    /// that scope, so that an interrupted run can resume.
+    /// of the snapshot, if any. `covers` is the range of the journal to write. The destination stores this range and
+    /// the filter as the stream's scope, so that an interrupted run can resume.
     ///
     /// # Errors
     /// Config, if the destination cannot be opened.
@@ -381,7 +381,7 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
     }
 }
 
-/// Returns when a journal was created, by its writer's clock, and its latest commit time. An unknown time is 0.
+/// Returns a journal's creation time (by the writer's clock) and the newest commit time in it. An unknown time is 0.
 pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
     let segments = list(disk)?;
     let made = segments.first().map_or(0, |first| first.made);

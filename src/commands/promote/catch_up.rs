@@ -20,16 +20,16 @@ use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long a running process may take to accept the request to stop.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long a running process may take to finish its writes, and how long a copy may make no progress while its
-/// source answers.
+/// LIMIT: how long `promote` waits for a running process to finish its writes. Also how long it waits for a copy that
+/// makes no progress.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// LIMIT: how long to wait for more changes from the journal. The copy may never reach the journal's last position: if
-/// the copy was resynced after the journal's end, the journal has nothing new to send.
+/// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
+/// journal has nothing to send, and the copy may never reach the journal's last position.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll a status or a lock.
 const POLL: Duration = Duration::from_millis(50);
 
-/// Stops the processes of this machine that run the pipelines, or other pipelines with the same journal.
+/// Stops each process of this machine that runs a pipeline of `config`, or a pipeline that shares a journal with one.
 ///
 /// # Errors
 /// Transient, if a process does not end. Config, if a process still writes a journal.
@@ -81,8 +81,8 @@ pub async fn own(local: &Local) -> Result<Ownership> {
 
 /// What a copy must have before it may be promoted.
 enum Goal {
-    /// All changes up to the source's head. The source must first have reported its head this many times, because the
-    /// first report may be stale.
+    /// All changes up to the source's head. [`Status::heads`], which counts the source's reports of its head, must
+    /// first reach this number. The next report may be stale, so callers wait for two more.
     Head(u64),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),

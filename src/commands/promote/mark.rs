@@ -30,8 +30,8 @@ pub async fn read(route: &Route) -> Result<Option<Promotion>> {
     Ok((!is_other).then_some(mark))
 }
 
-/// Marks the destination as the live store. `receipt` is JSON. `answers` says whether the source is reachable. If so,
-/// and the source is marked as live, first writes an end mark there. Returns a warning if that write fails.
+/// Marks the destination as the live store. `receipt` is JSON. If the source is reachable (`answers`) and marked as
+/// live, first writes an end mark to the source. Returns a warning if writing the end mark fails.
 ///
 /// # Errors
 /// When the destination does not answer, or when another process left a mark at the same moment.
@@ -54,13 +54,12 @@ pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bo
     Ok(warning)
 }
 
-/// Writes an end mark to the destination, which says that the destination is a copy and not the live store. Call it
-/// before the pipeline's first write. It writes the end mark in two cases:
+/// Writes an end mark to the destination. An end mark says that a store is a copy and not the live store. Call this
+/// function before the pipeline's first write. It writes the mark only in two cases:
 ///
 /// - The source is marked as live, and the destination has an older mark or none.
-/// - The destination is marked as live, but the user lets driftless write over a live cluster. The stream must also
-/// have
-///   a record there, or use `force` or `snapshot: diff`.
+/// - The destination is marked as live, but the user lets driftless write over a live cluster. In addition, the
+///   destination must have a record of the stream, or the pipeline must set `force` or `snapshot: diff`.
 ///
 /// # Errors
 /// When the destination does not answer.

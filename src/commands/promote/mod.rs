@@ -88,8 +88,8 @@ pub struct Receipt {
     /// The section `storage:` with which auth servers use the copy. Contains no password.
     #[serde(default)]
     pub storage: Map<String, Value>,
-    /// The values of the Helm chart `teleport-cluster` that select the copy. Empty if the chart has no such values;
-    /// then use `storage`.
+    /// Values for the Helm chart `teleport-cluster` that make auth servers use the copy. Empty if the chart has no such
+    /// values; then use `storage`.
     #[serde(default)]
     pub chart_values: BTreeMap<String, String>,
     /// Why the copy cannot be promoted, in one sentence each.

@@ -15,7 +15,7 @@ use crate::model::{Level, Owner, StreamRecord};
 
 /// LIMIT: how long the source may take to drop a slot.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long to wait for a source that was lost. If it answers in this time, the promotion stops.
+/// LIMIT: how long `promote` waits for an answer from a source that counts as lost. An answer stops the promotion.
 const LOST_SOURCE_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);

@@ -1,8 +1,8 @@
 //! Looks up many keys in a store, in chunks whose rows fit into memory.
 //!
-//! The keys come from a page of the other side's store. The size of that page says little: the rows here may be a
-//! thousand times larger, for example if an operator has emptied a large column on the other side. So the first request
-//! asks only for a sample of the keys. Later requests are sized by the highest average row size of any answer so far.
+//! A comparison reads a page of one store, and looks up the page's keys in the other store. The rows there may be a
+//! thousand times larger, for example if an operator has emptied a large column in the first store. So the first
+//! request asks only for a sample of the keys. Later requests assume the highest average row size of any answer so far.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::store::Store;
 /// LIMIT: keys in the first request. Most pages have fewer, and take one request.
 const FIRST: usize = 256;
 
-/// LIMIT: bytes of rows to request at once. The size of a row is estimated from earlier answers. The limit is several
-/// pages, so with rows of ordinary size the second request gets all remaining rows.
+/// LIMIT: bytes of rows to request at once, as estimated from earlier answers. This equals several pages. So if the
+/// rows have an ordinary size, a lookup needs at most two requests: the sample, and all remaining keys.
 const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.

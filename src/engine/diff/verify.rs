@@ -2,13 +2,13 @@
 //!
 //! Scans both stores at the same time and merges their pages. A key whose rows do not match is a *suspect*.
 //!
-//! A key counts as different only if two checks in a row find the same difference. In each check, the source's row must
-//! be the same before and after the copy has caught up. So each check requests the source's head, and waits until the
-//! *frontier* covers it. The frontier is the checkpoint up to which the sink has all changes. One check is not enough:
-//! a row that changes back and forth can look unchanged.
+//! A *check* of a suspect reads the source's row, requests the source's head, and waits until the sink has all changes
+//! up to that head. It then reads the row from both sides, and compares them if the source's row has not changed. A key
+//! counts as different only if two consecutive checks find the same difference. One check is not enough: a row that
+//! changes back and forth can look unchanged.
 //!
-//! A key that changes during every check is *unsettled*, not different. If no process advances the frontier, the first
-//! check decides, and the verdict says so (`live: false`).
+//! A key that changes during every check is *unsettled*, not different. If no process copies changes to the sink, the
+//! first check decides, and the verdict says so (`live: false`).
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::telemetry::waits::Waiting;
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
 
-/// LIMIT: pause before the values of sequences are checked. These values reach the copy late, because the tail reads
-/// them only every two seconds. Only the first four checks pause.
+/// LIMIT: how long a check pauses before it compares the values of SQL sequences. These values reach the copy late,
+/// because the tail reads them only every two seconds. Only the first four checks pause.
 const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
@@ -49,13 +49,13 @@ const BOUND_BYTES: usize = 256;
 
 /// The two sides of a comparison.
 pub struct Sides {
-    /// The stream whose frontier shows how far the sink is.
+    /// The stream that copies the source into the sink. Its frontier shows which changes the sink has.
     pub stream: StreamId,
     /// The source, which reports its head.
     pub source: Arc<dyn Source>,
     /// The source's current rows.
     pub source_store: Arc<dyn Store>,
-    /// The sink, whose record of the stream has the frontier.
+    /// The sink. The comparison reads the stream's frontier from it.
     pub sink: Arc<dyn Sink>,
     /// The sink's current rows.
     pub sink_store: Arc<dyn Store>,
@@ -334,9 +334,9 @@ async fn hash_source_rows(sides: &Sides, table: &Arc<Table>, suspects: &mut [Sus
     Ok(())
 }
 
-/// Compares the keys in `suspects` once, and returns the keys that need another check. If `show` is `Some(n)`, counts
-/// confirmed differences in `verdict`, which names at most n keys. If `show` is `None`, even a key with a confirmed
-/// difference is returned for another check.
+/// Compares the keys in `suspects` once, and returns the keys that need another check. With `show: Some(n)`, counts
+/// each confirmed difference in `verdict`, and keeps at most n keys as samples. With `show: None`, counts nothing and
+/// returns the differing keys for another check, too.
 async fn check_once(
     sides: &Sides,
     table: &Arc<Table>,

@@ -1,5 +1,5 @@
 //! Passes changes to the lanes. Gives each batch a sequence number, and records the position that each partition has
-//! reached. During a resync, also tells the open window which keys have changed.
+//! reached. During a resync, also records in a [`Window`] which keys the tail changes.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ pub struct Dispatcher {
     routed: Checkpoint,
     /// The open window. It records which keys the tail changes while a resync reads rows.
     pub(crate) window: Option<Window>,
-    /// The position that the tail's last batch reached, if it ended within a source transaction.
+    /// Set if the tail's last batch ended in the middle of a source transaction: the position that the batch reached.
     open: Option<(PartitionId, Position)>,
     guard: Option<Arc<Guard>>,
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher that feeds one lane through each of `inboxes`. It tells `guard` which heartbeats of auth
-    /// servers it copies to the sink.
+    /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
+    /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
     pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<Guard>>) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a stream has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
@@ -97,8 +97,8 @@ impl Dispatcher {
         self.open.is_some()
     }
 
-    /// Makes each lane save the auth servers' heartbeats from `batch` in its checkpoint, before the lane writes the
-    /// batch. Otherwise the next process could mistake a copied heartbeat for a server that runs on the destination.
+    /// Makes the lanes save the auth server heartbeats of `batch` in their checkpoints, so that the next process does
+    /// not mistake them for servers on the destination. Inside a source transaction, a later call saves them.
     fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
         let Some(guard) = &self.guard else { return Ok(()) };
         guard.note(batch);

@@ -4,13 +4,13 @@
 //! forget a closed partition in two steps. First, every lane replaces the partition's `End` position by the mark
 //! `!over/<partition>`, in one commit. Once that commit is durable in all lanes, the lanes drop the mark.
 //!
-//! Invariant: no lane drops the mark while another lane still has the `End` position. After a crash, a mark in any lane
-//! proves that every lane has committed the whole partition. Each lane then has the mark, still has the `End` position,
-//! or has dropped both. So the next owner repeats the first step.
+//! Invariant: no lane drops the mark while another lane still has the `End` position. So after a crash, a mark in any
+//! lane proves that every lane has committed the whole partition, including lanes whose checkpoint lacks it. The next
+//! owner then repeats the first step in all lanes.
 //!
 //! The engine forgets a partition that is missing in the source's head (decision 0020), on two conditions:
 //! - All lanes had committed the partition's end before the head was requested.
-//! - All lanes know every partition in that head, and so they know the closed partition's children.
+//! - Every partition in that head is in the checkpoints of all lanes. This includes the closed partition's children.
 
 use std::collections::BTreeSet;
 

@@ -20,8 +20,8 @@ pub struct Frontier {
     changes_open: u64,
 }
 
-/// LIMIT: how many dispatches are tracked separately. Further ones are merged into the last. The pool of batches does
-/// not limit dispatches without changes. These pile up if the sink is unreachable while a filter leaves out everything.
+/// LIMIT: dispatches that the frontier tracks separately; it merges further ones into the last. The pool of batches
+/// bounds only dispatches with changes. Empty ones pile up if the sink is down while a filter drops every change.
 const OPEN_MAX: usize = 1024;
 
 #[derive(Debug)]

@@ -1,10 +1,10 @@
-//! Keeps a pipeline from writing over a running cluster.
+//! The [`Guard`], which keeps a pipeline from writing over a running cluster.
 //!
 //! An auth server that runs on the destination writes its heartbeat there. But the stream also copies heartbeats from
-//! the source to the destination. So a heartbeat in the destination proves a running cluster only if it cannot be a
-//! copy: it must be newer than every heartbeat that the same server wrote at the source.
+//! the source to the destination. So a heartbeat in the destination proves a running cluster only if it is newer than
+//! every heartbeat that the same server wrote at the source.
 //!
-//! The guard also refuses a destination that has the mark of `promote`, even while no server runs there.
+//! The guard also refuses a destination that `promote` has marked as live, even while no server runs there.
 //!
 //! The guard keeps the source's heartbeats in memory. It also saves them as marks in the lanes' checkpoints, because
 //! the source may be gone when the next process starts.
@@ -39,11 +39,11 @@ const VALID: Micros = 10 * 60 * 1_000_000;
 /// When the newest heartbeat of each server expires.
 type Heartbeats = BTreeMap<String, Micros>;
 
-/// Returns the newest heartbeat of a server that is alive on the destination. `there` has the destination's heartbeats.
-/// `source` has the source's heartbeats, so that copied heartbeats can be ignored.
+/// Returns the newest heartbeat of a server that is alive on the destination. `there` has the destination's heartbeats,
+/// and `before` has those of the previous check. `source` has the source's heartbeats, to recognize copies.
 ///
 /// A server is alive if its heartbeat has not expired at `now`. A server with a slow clock may write heartbeats that
-/// look expired. So a server is also alive if it has written a heartbeat since the last check, which found `before`.
+/// look expired. So a server is also alive if its heartbeat in `there` is newer than its heartbeat in `before`.
 pub fn live<'h>(
     there: &'h [Heartbeat],
     before: Option<&Heartbeats>,
@@ -225,9 +225,9 @@ impl Guard {
         }
     }
 
-    /// Returns the step that saves new heartbeats as marks in the lanes' checkpoints, and removes the marks of servers
-    /// that stopped long ago. Returns `None` if there is nothing to do. `routed` has the positions and marks that were
-    /// passed to the lanes so far.
+    /// Returns a step for the lanes to commit, or `None` if there is nothing to do. The step saves new heartbeats as
+    /// marks in the checkpoints, and removes the marks of servers that stopped long ago. `routed` has the positions and
+    /// marks that the lanes have received so far.
     pub fn unwritten(&self, routed: &Checkpoint) -> Option<Step> {
         let mut seen = self.seen();
         if !std::mem::take(&mut seen.unwritten) {

@@ -1,6 +1,6 @@
-//! Makes it safe to write rows that were read from a store while the tail runs. Pure.
+//! Makes it safe to copy rows from a store while the tail delivers changes to the same rows. Pure.
 //!
-//! Once the tail runs, every such row passes through a window:
+//! A *window* records which keys the tail changes while the engine reads a row:
 //!
 //! 1. The window opens. The store already shows every change that the lanes have received so far.
 //! 2. The engine reads the row from the store.
@@ -8,12 +8,11 @@
 //!
 //! The next step depends on what the tail did to the row's key while the window was open:
 //!
-//! - Nothing: the row is the key's value at H. It enters the stream at that point, so it is neither too old nor too new
-//!   there.
-//! - The tail set or removed the key: the row is dropped, because the tail's change is newer.
-//! - The tail only patched the key: the row is read again, in a new window that keeps the key's patches. The new row
-//!   may already contain some of these patches. That does no harm: applying all of them gives the key's value at the
-//!   new H.
+//! - Nothing: the row is the key's value at H. The engine passes the row to the lanes right after the changes up to H.
+//! - The tail set or removed the key: the engine drops the row, because the tail's change is newer.
+//! - The tail only patched the key: the engine rereads the row in a new window that keeps the key's patches, and
+//!   applies these patches to the row. The row may already contain some of them. That does no harm: applying all of
+//!   them gives the key's value at the new H.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -26,8 +25,8 @@ use crate::model::{Batch, Op};
 /// the tail changes more keys while the window is open, the window overflows, and its rows are read again.
 const TOUCHED_MAX: usize = 1 << 19;
 
-/// LIMIT: bytes of patches that one window keeps. With more, the window overflows. That is rare, because patches omit
-/// large columns that did not change.
+/// LIMIT: bytes of patches that one window keeps. If more arrive, the window overflows and the engine rereads its rows.
+/// That is rare: patches are small, because they omit large columns that did not change.
 const PATCHES_MAX: usize = 4 << 20;
 
 /// What the tail did to a key while the key's row was read.
@@ -49,8 +48,8 @@ pub enum RowState {
 pub struct Window {
     replaced: HashSet<u64, FixedState>,
     patched: HashSet<u64, FixedState>,
-    /// The new keys of rows whose key a patch has changed. These rows are read again, because the sink completes such a
-    /// patch from its row under the old key, and that row may be outdated.
+    /// Keys to which a patch has moved a row. The engine rereads these rows, because the sink completes such a patch
+    /// from the row under the old key, and the sink's version of that row may be outdated.
     moved: HashSet<u64, FixedState>,
     /// Keys whose patches are kept.
     watched: HashSet<u64, FixedState>,

@@ -1,9 +1,9 @@
 //! Reduces the changes of one commit to one final change for each key. Pure.
 //!
-//! A later change of a key replaces an earlier one. A clear drops all earlier changes of its table. A patch takes the
-//! parts that it omits from the row's earlier change. That is impossible if the earlier change removed the row, or is
-//! itself a patch that needs another key's row. The coalescer then refuses the patch, and the lane ends the commit
-//! before the patch.
+//! A later change of a key replaces an earlier one. A *clear* (which empties a table) drops all earlier changes of its
+//! table. The coalescer merges a *patch* (a partial update) with the row's earlier change. It cannot do so if the
+//! earlier change removed the row, or if both are patches and one of them changes the row's key. The coalescer then
+//! refuses the new patch, and the lane puts that patch into the next commit.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ pub(crate) struct Coalescer {
     index: HashTable<Slot>,
     /// The tables of the collected changes, each name once. A key is hashed together with its table's index here.
     tables: Vec<Arc<Table>>,
-    /// For each change before the last clear: whether a clear of its table has cancelled it. Empty without clears.
+    /// For each change before the last `Op::Clear`: whether a later clear cancelled it. Empty if there was no clear.
     dead: Vec<bool>,
-    /// Index of the last added change, if it is a delete and the first change of its key in this commit. A patch that
-    /// moves the deleted row to another key may follow. The sink can complete that patch, because it still has the row.
+    /// Index of the last added change, if it is a delete and the first change of its key in this commit. The next
+    /// change may be a patch that moves the deleted row to a new key. The sink still has the row to complete the patch.
     removed: Option<usize>,
     bytes: usize,
     /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.

@@ -1,8 +1,8 @@
 //! Sends heartbeats for a lane that cannot commit for a while.
 //!
-//! Each commit changes the lane's record. While a large source transaction is staged, or one commit takes long, the
-//! record stays the same. Another process would then take the stream over. So every wait for the sink runs inside a
-//! [`Heartbeat`].
+//! Other processes take a stream over if its lanes' records stop changing. Each commit changes a lane's record. But the
+//! record stays the same while the sink stages a large source transaction, or while one commit takes long. So the lane
+//! wraps every wait for the sink in a [`Heartbeat`].
 //!
 //! Invariants:
 //!

@@ -1,4 +1,4 @@
-//! The queue into a lane: a channel, and a notification for a lane that also waits for its sink.
+//! The queue of work for a lane. It consists of a channel, and a notification that signals new work in the channel.
 //!
 //! An idle lane waits on the channel itself. A lane with a commit in flight waits for the sink's answer and for the
 //! notification, so that it can collect new work meanwhile.

@@ -41,21 +41,21 @@ const POSITION_DELAY: Duration = Duration::from_secs(1);
 /// for ten seconds.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// LIMIT: how long a commit waits for more changes to hot rows, so that each is written at most twice a second. A
-/// commit waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
+/// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
+/// lane waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
 /// matters little, because the stream is already a second late.
 const HOT_ROW_DELAY: Duration = Duration::from_millis(500);
 
-/// The stream counts as lagging if the newest collected change is older than this, in microseconds. The age compares
-/// the clocks of two machines. A wrong clock does no harm: it only delays changes to hot rows by [`HOT_ROW_DELAY`].
+/// The stream counts as lagging if the newest collected change is older than this, in microseconds. The age depends on
+/// the source's clock and this machine's. At worst, clock skew delays changes to hot rows by [`HOT_ROW_DELAY`].
 const LAGGING_AGE: Micros = 1_000_000;
 
 /// LIMIT: how long a lane waits for the next change before it commits. A short wait is enough, because the tail passes
 /// on changes without delay.
 const NEXT_CHANGE_WAIT: Duration = Duration::from_millis(20);
 
-/// LIMIT: size in bytes to assume for a patch that may have to be completed from the source. The whole row may be a
-/// hundred times as large as the patch.
+/// LIMIT: extra bytes that the lane reserves for a patch if the runner may replace the patch by the source's whole row.
+/// The whole row may be a hundred times as large as the patch.
 const PATCH_BYTES: usize = 64 << 10;
 
 /// What the lane's [`runner`] has to do next.
@@ -224,8 +224,8 @@ impl Lane {
         self.in_flight.iter().map(|flight| &flight.commit)
     }
 
-    /// Replaces the newest commit by `commit`, whose patches were completed from the stores. Called before the commit
-    /// is sent. After that the commit never changes.
+    /// Replaces the newest commit by `commit`, in which the runner has completed the patches with rows from the stores.
+    /// Call it before you send the commit: a commit that was sent must never change.
     pub fn resolved(&mut self, commit: Arc<Commit>) {
         let newest = self.in_flight.back_mut().expect("only a commit in flight can be completed");
         assert!(newest.commit.number == commit.number, "a completed commit must keep its number");
@@ -245,8 +245,8 @@ impl Lane {
         idle.then_some(self.taken_seq)
     }
 
-    /// If the lane has collected nothing and a mark is next in the queue, sends the mark as a commit of its own. In a
-    /// shared commit, the collected positions could add back the partitions that the mark removes (`forget`).
+    /// If the lane has collected nothing and a mark is next in the queue, sends the mark as a commit of its own. If the
+    /// mark shared a commit with collected positions, those could add back the partitions that the mark removes.
     fn take_mark(&mut self, now: Duration) -> Option<Action> {
         if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Mark { .. })) {
             return None;

@@ -8,16 +8,16 @@
 //! tail delivers all later changes of the row.
 //!
 //! If a patch keeps the key, the sink's row supplies the omitted parts. That is safe: if another row takes over the
-//! key, the tail delivers all of that row. If the sink has no row, the lane reads the row from the source. The sink may
-//! lack the row for three reasons:
+//! key, the tail delivers the whole new row. If the sink has no row, the lane reads the row from the source. The sink
+//! may lack the row for three reasons:
 //!
 //! - The row was already gone when the scan read its range.
 //! - The scan has yet to read that range.
 //! - An older change of the tail gave the row's unique value to another row, so the sink removed this row.
 //!
 //! Once the sink is consistent, a patch for a missing row means corruption, and the sink reports an error. The sink
-//! also reports an error if a large transaction moves a unique value from row A to row B, and patches A in a later
-//! piece.
+//! also reports an error if a large transaction moves a unique value from row A to row B, and a later piece of the same
+//! transaction patches A.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -90,9 +90,9 @@ impl Patches {
         changes.iter().any(|row| row.op == Op::Patch)
     }
 
-    /// Replaces a patch with the source's row if the patch changes the row's key, or if the row is neither in the sink
-    /// nor staged. The caller must have committed or staged all earlier changes. If the sink has become consistent
-    /// meanwhile, returns the changes unmodified.
+    /// Replaces each patch that the sink cannot complete with the source's whole row. These are the patches that change
+    /// their row's key, or whose row is neither in the sink nor staged. If the sink has become consistent meanwhile,
+    /// replaces nothing. The caller must have committed or staged all earlier changes.
     // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
     pub async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
         let mut resolved = changes.clone();

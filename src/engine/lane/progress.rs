@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The sequence number of the last dispatch that is durable in a lane. Only that lane writes it.
+/// The sequence number of the last share or mark that a lane has made durable. Only that lane writes the number.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<AtomicU64>);
 

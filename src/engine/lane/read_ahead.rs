@@ -41,8 +41,8 @@ impl ReadAhead {
         })
     }
 
-    /// Resets the flag that says that lanes have read source rows. Call it just before you request the source's head,
-    /// because that head covers every row that was read so far.
+    /// Forgets that lanes have read source rows. Call it just before you request the source's head: that head covers
+    /// every row read so far.
     pub fn clear(&self) {
         self.state().any = false;
     }

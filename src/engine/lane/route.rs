@@ -33,7 +33,7 @@ pub enum Work {
         /// Partitions to advance.
         upto: Vec<(PartitionId, Position)>,
     },
-    /// Commit everything before this without waiting for more.
+    /// Tells the lane to commit all earlier work now, without waiting for more.
     Flush,
 }
 

@@ -1,8 +1,8 @@
-//! Runs one lane: sends its commits to the sink and reports its progress. A lane writes the changes of its part of the
-//! keys.
+//! Runs one lane: sends its commits to the sink and reports its progress. Each key belongs to one lane, which writes
+//! all changes of that key.
 //!
-//! Each lane has a thread of its own ([`run_on_thread`]). So its computations and blocking sinks never delay the
-//! runtime that reads the source. The simulation drives the same [`Runner`] step by step instead.
+//! Each lane has a thread of its own ([`run_on_thread`]). So a busy lane or a blocking sink never delays the runtime
+//! that reads the source. The simulation drives the same [`Runner`] step by step instead.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -187,8 +187,8 @@ impl Runner {
         Ok(changes)
     }
 
-    /// Waits for the answer to the oldest commit in flight. After a transient failure, sends all commits in flight
-    /// again, unchanged, except the newest `unsent` ones: these were built but never sent.
+    /// Waits for the answer to the oldest commit in flight. After a transient failure, resends the commits in flight
+    /// unchanged. `unsent` is how many of the newest commits were built but never sent; the retry skips them.
     async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
         let (mut attempt, mut refused) = (0, None);
         while let Some(answer) = self.answers.pop_front() {
@@ -301,9 +301,8 @@ async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut ca
     }
 }
 
-/// Awaits `work`, but limits how long a failing sink can delay a stop. `refused` is the time at which the sink first
-/// refused the commit, if it did. Returns `None` if the process must stop and [`retry::STOP_GRACE`] has passed since
-/// then.
+/// Awaits `work`, but limits how long a failing sink can delay a stop. `refused` is when the sink first refused the
+/// commit, if ever. Returns `None` if the process must stop and [`retry::STOP_GRACE`] has passed since that refusal.
 async fn unless_stop_times_out<T>(
     work: impl Future<Output = T>,
     signals: &Signals,

@@ -6,8 +6,8 @@
 //! Some sinks can *stage* changes: accept them now, and commit them later. Such a sink commits each group whole. If a
 //! group is too large to send at once, the lane stages it in pieces.
 //!
-//! For any other sink, a group that fits into one commit stays whole, even if it arrives in several batches. A larger
-//! group is committed in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
+//! If the sink cannot stage, a group that fits into one commit stays whole, even across batches. The lane commits a
+//! larger group in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
 
 use crate::engine::lane::Lane;
 use crate::engine::lane::route::{Share, Work};
@@ -135,7 +135,7 @@ impl Lane {
         }
     }
 
-    /// Returns whether an open source transaction has reached `position` or a later one.
+    /// Returns whether `partition` has an open source transaction that has reached or passed `position`.
     fn open_has_reached(&self, partition: &PartitionId, position: &Position) -> bool {
         self.open.get(partition).is_some_and(|open| position <= open)
     }
@@ -239,9 +239,9 @@ impl Lane {
 
 /// Returns whether a lane at position `reached` already has the change at index `at` of `batch`.
 ///
-/// `upto` is the end of the change's transaction. A position at or before `reached` does not prove that the lane has
-/// the change. An empty batch may have advanced `reached` to a point between the change and `upto`. In that case the
-/// lane has not received any change of the transaction.
+/// `upto` is the end of the change's transaction. Normally the lane has the change if the change's position is at or
+/// before `reached`. The exception: an empty batch may have moved `reached` past the change, but not as far as `upto`.
+/// Then the lane has received no change of that transaction.
 fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
     let between = || batch.steps == Steps::Ordinal && position.boundary() != reached.boundary();

@@ -25,7 +25,7 @@ use crate::model::{Batch, Checkpoint, Micros, Position, StreamMark, WalkId};
 use crate::store::Store;
 use crate::telemetry::waits::waiting;
 
-/// LIMIT: bytes of a page when only keys are needed.
+/// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The result of copying a source once.
@@ -123,9 +123,9 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
     Ok(())
 }
 
-/// Begins a new copy: records its ranges in every lane's checkpoint, before the first page is read. If the destination
-/// already holds an older state of the source (`is_seeded`), records no ranges, because a later comparison writes the
-/// differences instead.
+/// Begins a new copy: records its ranges in every lane's checkpoint, before the first page is read. `is_seeded` means
+/// that the destination already holds an older state of the source. Then no ranges are needed, because a later
+/// comparison writes the differences.
 async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
@@ -184,8 +184,8 @@ async fn compare(
     Ok((tally, common))
 }
 
-/// Fails if this copy would remove items that another program has added since the last `clone`. If `may_keep` is true
-/// and `force` is set, the items are kept instead.
+/// Fails if this copy would remove items that another program has added since the last `clone`. If both `may_keep` and
+/// `force` are set, succeeds instead, and the copy keeps those items.
 pub(crate) async fn refuse_added_items(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],

@@ -43,8 +43,8 @@ fn mark(stamp: &Stamp) -> (PartitionId, Position) {
     (StreamMark::Table(&stamp.id).id(), fingerprint)
 }
 
-/// Returns whether the stream has delivered every change of a table since the table was copied. `mark` is the recorded
-/// fingerprint, and `stamp` describes the table now.
+/// Returns whether the stream has delivered every change of a table since the table was copied. `mark` holds the
+/// table's fingerprint from the checkpoint, and `stamp` describes the table now.
 fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
     match mark.boundary() {
         // An earlier release wrote no fingerprint.
@@ -89,9 +89,9 @@ pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Re
     pipeline.source_store.tables().await
 }
 
-/// Checks, while the stream runs, that the copy still covers the source's tables. `failed_before` says whether the last
-/// check failed. Only the second failure in a row is an error. The delay lets a source that checks its own tables end
-/// the stream first. Then the journal records the gap, too.
+/// Checks, while the stream runs, that the copy still covers the source's tables. Only the second failure in a row is
+/// an error; `failed_before` remembers the first. The reason: some sources check their tables themselves. Such a source
+/// should report the gap first, because then the journal records the gap, too.
 ///
 /// # Errors
 /// PositionLost, if the copy lacks changes that the stream will not deliver.
@@ -115,8 +115,8 @@ pub(crate) fn recheck(
     Ok(())
 }
 
-/// Makes every lane write the marks in `upto` over its old ones. Returns the sequence number to wait for, or `None` if
-/// there are no marks.
+/// Writes the marks in `upto` into every lane's checkpoint, replacing marks of the same name. Returns the sequence
+/// number to wait for, or `None` if `upto` is empty.
 fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
     let old: Vec<PartitionId> = upto.iter().map(|(mark, _)| mark.clone()).collect();
     if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }

@@ -37,8 +37,8 @@ enum Consistency {
 enum Wakeup {
     Batch(Batch),
     Compared(Result<Tally>),
-    /// The comparer has put a request into `SideTasks::handoff`, or the source's head has arrived in
-    /// `SideTasks::answer`.
+    /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, or the source's
+    /// head in `SideTasks::answer`.
     Noted,
     /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),
@@ -58,7 +58,7 @@ struct SideTasks<'p> {
     target: Option<Fut<'p, Checkpoint>>,
     /// The source's answer to the request in `target`.
     answer: Option<Result<Checkpoint>>,
-    /// The running call that makes the sink build the keys and indexes which need a consistent copy.
+    /// The running build of the sink's deferred keys and indexes, which need a consistent copy.
     building: Option<Fut<'p, ()>>,
     /// The next check of the source's tables.
     tables: Fut<'p, Vec<Arc<Table>>>,
@@ -269,12 +269,12 @@ async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail
     Ok(())
 }
 
-/// Turns a requested repair into a resync, before the lanes get any change. A plain repair is not enough, because the
-/// stream may begin with a patch for a row that the sink lacks. During a resync the sink counts as not consistent, and
-/// only then may a lane read the missing row from the source.
+/// Turns a requested repair into a resync. Call it before the lanes get any change. A plain repair is not enough: the
+/// stream may begin with a patch for a row that the sink lacks. A lane may read that row from the source only while the
+/// sink counts as not consistent, as it does during a resync.
 ///
-/// The resync is a new generation without a new pin. So even after a crash, the next session finishes the resync before
-/// it counts the sink as consistent.
+/// The checkpoint records the resync as a new generation, without a new pin. So after a crash, the next session
+/// finishes the resync before it counts the sink as consistent.
 async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let pipeline = claimed.pipeline;
     preflight::refuse_empty_or_other_source(pipeline).await?;
@@ -292,9 +292,9 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     Ok(Plan::Resync { generation })
 }
 
-/// Returns an error that restarts the session, if the configured number of lanes differs from the claimed number.
-/// Returns `None` until the sink is consistent. The caller must drain all lanes before the restart, because only then
-/// may the next session claim another number.
+/// If the configured number of lanes differs from the claimed number, returns an error that restarts the session. While
+/// the sink is not consistent, always returns `None`. The caller must drain all lanes before the restart; otherwise the
+/// next session cannot change the number.
 fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Option<Error> {
     let (has, wanted) = (claimed.lanes.len(), usize::from(claimed.pipeline.settings.scope.lanes));
     let is_done = matches!(tasks.consistency, Consistency::Done) && tasks.comparer.is_none();
@@ -302,7 +302,7 @@ fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Opti
     is_time.then(|| Error::transient(format!("restarting with {wanted} lanes (was {has})")))
 }
 
-/// Removes closed partitions from the lanes' checkpoints, one step for each call.
+/// Takes the next step, if any, to remove ended partitions from the lanes' checkpoints.
 fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     if claimed.dispatcher.is_open() {
         return Ok(());

@@ -251,7 +251,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Closes the window and writes `rows`. Skips each row that the tail has overwritten or deleted since the window
-    /// opened. If the tail has only patched a row, reads the row again in a new window, which records further patches.
+    /// opened. If the tail has only patched a row, rereads that row in a new window and tries again.
     async fn write(&self, mut rows: Batch, table: &Arc<Table>) -> Result<()> {
         while !rows.is_empty() {
             let keys: Vec<Vec<u8>> = rows.rows().map(|row| row.key.to_vec()).collect();
@@ -276,7 +276,7 @@ impl<'a> Comparer<'a> {
         Ok(())
     }
 
-    /// Opens a window, and waits until the source's store shows every change that the lanes already have.
+    /// Opens a window. Then waits until reads from the source include every change that the lanes already have.
     async fn open(&self, window: Window) -> Result<()> {
         if self.live {
             self.handoff.open(window).await?;

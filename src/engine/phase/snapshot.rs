@@ -36,9 +36,9 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     Ok(true)
 }
 
-/// Returns the store to copy from, and whether it is a frozen view that shows the source at one moment. A frozen view
-/// reads a range with one query instead of one per page. Call this after the pin, so that the tail delivers every
-/// change that the view does not show.
+/// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen
+/// view needs one query per range, not one per page. Call this after the pin, so that the tail delivers every change
+/// that the view lacks.
 pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> {
     let store = &pipeline.source_store;
     Ok(match store.frozen().await? {

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::model::{Batch, PartitionId, Position, StreamRecord};
 use crate::store::{Range, Store};
 
-/// LIMIT: bytes of a page that [`has_rows`] reads. It may have to skip many rows outside the stream's scope.
+/// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the stream's scope.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
@@ -67,8 +67,8 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     }
 }
 
-/// Returns whether the session must call [`refuse_empty_or_other_source`]. Every resync needs the check, with one
-/// exception: generation 1, if `force` lets it overwrite another program's data (`foreign`).
+/// Returns whether the session must call [`refuse_empty_or_other_source`]. Every resync needs the check, except a first
+/// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
         Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
@@ -147,8 +147,8 @@ pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Pos
     Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
 }
 
-/// Returns the identity of the source's store. Returns `None` if the data has its own identity, as a Teleport cluster
-/// does: such data stays the same source when it moves to another store.
+/// Returns the identity of the source's store, or `None` if the data identifies itself. For example, a Teleport cluster
+/// counts as the same source even after it has moved to another store.
 async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
     match &pipeline.source_identity {
         Some(ask) if pipeline.converter.identity_key().is_none() => ask().await,

@@ -1,7 +1,7 @@
 //! Checks that the destination holds an older state of the source, as `snapshot: diff` requires.
 //!
-//! If it holds other data, the first comparison would remove or overwrite nearly all of it. So before it writes,
-//! driftless compares a sample: rows from several ranges of each table.
+//! If the destination holds unrelated data, the first comparison would remove or overwrite nearly every row. So
+//! driftless first compares a sample: rows from several ranges of each table.
 
 use std::collections::HashMap;
 
@@ -26,7 +26,7 @@ pub(crate) struct SampleComparison {
     same: usize,
     /// Rows that the source does not have.
     extra: usize,
-    /// Rows that have expired at the destination, and that the source lacks or has only as expired rows.
+    /// Rows that have expired at the destination, and are missing or expired at the source.
     expired: usize,
 }
 

@@ -25,7 +25,7 @@ pub struct Base {
 /// Compares positions in the journal, not times.
 ///
 /// # Errors
-/// Corrupt, when the snapshot or anything on the way to it is damaged.
+/// Corrupt, when the search reads a damaged part of the journal.
 pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Option<Base>> {
     for snapshot in snapshots(disk, keys)?.into_iter().rev() {
         // A snapshot that began after `end` may hold changes that are too new.
@@ -53,8 +53,8 @@ pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Op
     Ok(None)
 }
 
-/// Finds the first note in `frame` for which `wanted` returns a checkpoint. Returns that checkpoint, and the positions
-/// that the journal had reached at the note.
+/// Calls `wanted` on each note in `frame`, until `wanted` returns a checkpoint. Returns that checkpoint, and the
+/// journal's positions at that note.
 fn note(
     disk: &Arc<dyn Disk>,
     keys: &Keys,

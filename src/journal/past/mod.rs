@@ -119,9 +119,9 @@ impl Shared {
 impl Source for Past {
     crate::without!(repin, kept, keep, problem, is_near_limit);
 
-    /// Returns [`Span::whole`] at first, so that the engine knows where the destination becomes consistent. Once the
-    /// engine has asked the tail for a batch, returns [`Span::end`]. The result also lists the partitions that ended
-    /// before the span; otherwise the engine might forget them.
+    /// Until the engine asks the tail for a batch, returns [`Span::whole`], which tells the engine where the
+    /// destination becomes consistent. Afterwards returns [`Span::end`]. Both results also list the partitions that
+    /// ended before the span, so that the engine does not forget them.
     fn head(&self) -> Fut<'_, Checkpoint> {
         let span = &self.0.span;
         // ORDERING: Relaxed, because the same task uses the tail and asks for heads.

@@ -29,7 +29,7 @@ struct Inner {
     snapshot: Snapshot,
     tables: Vec<Arc<Table>>,
     items: u64,
-    /// The position at which the last read stopped, and the reader there.
+    /// The position at which the last read stopped, and the open reader that can continue from there.
     open: Mutex<Option<(Position, Walk)>>,
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::model::{Batch, Position};
 
-/// Copies these `rows` and `marks` of `batch` into a new batch, which begins at `base`.
+/// Copies the index ranges `rows` and `marks` of `batch` into a new batch, which begins at the position `base`.
 fn between(batch: &Batch, rows: Range<usize>, marks: Range<usize>, base: Position) -> Batch {
     let mut part = Batch::unpooled();
     part.begin(&batch.partition, base, batch.steps);

@@ -79,9 +79,9 @@ pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64
     }
 }
 
-/// Fails if `time` lies in a gap just before the segment `first`, because the source's state is unknown there. `state`
-/// is the journal's state at the start of that segment. If `state` holds no positions, a gap precedes the segment,
-/// unless the segment begins with frame 1. The gap lasts from the last captured change until the segment was begun.
+/// Fails if `time` lies in a gap just before the segment `first`: the source's state at that time is unknown. `state`
+/// is the journal's state at the start of the segment. A gap leaves `state` without positions (and so does a new
+/// journal, where `first` is 1). The gap lasts from the last captured change until the segment's creation.
 fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
     if !state.reached.is_empty() || first == 1 {
         return Ok(());
@@ -101,8 +101,8 @@ fn empty_journal() -> Error {
     Error::config("cannot find a position in the journal: the journal is still empty")
 }
 
-/// Reads from `reader` until it finds the recovery point for `bound`. `latest` is the latest commit time before the
-/// reader's start. A new reader may not know that time yet, so the caller passes it.
+/// Reads from `reader` up to the recovery point for `bound`. `latest` is the latest commit time before the point where
+/// `reader` starts. The caller passes that time because a new reader may not know it yet.
 fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<RecoveryPoint> {
     let mut seeker = Seeker {
         bound,
@@ -166,8 +166,8 @@ struct Seeker<'b> {
 }
 
 impl Seeker<'_> {
-    /// Sets the starting position of each partition from `reached`. If the reader has already returned a batch, pass
-    /// that batch as `first`. The batch's partition then starts at the beginning of the batch.
+    /// Starts each partition at its position in `reached`. If the reader has already returned a batch, `reached`
+    /// includes that batch. Pass the batch as `first`, so that its partition starts before it.
     fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
         self.began = true;
         for (partition, position) in reached.iter() {

@@ -1,9 +1,9 @@
 //! The tail that replays a range of a journal. It returns changes as fast as the destination takes them, or at a speed
 //! relative to their commit times.
 //!
-//! The tail pauses twice. First it pauses at [`super::Span::whole`], where the destination becomes consistent, until
-//! all earlier changes are durable there. The reason: a change before that point may refer to a missing row, but for a
-//! later change a missing row is an error. At the end of the span, the tail waits until the caller stops the pipeline.
+//! The tail pauses twice. At [`super::Span::whole`], where the destination becomes consistent, it waits until all
+//! earlier changes are durable. The reason: those changes may refer to missing rows, which a consistent destination
+//! treats as an error. At the end of the span, the tail waits until the caller stops the pipeline.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

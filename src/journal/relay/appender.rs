@@ -1,6 +1,6 @@
 //! The appender writes captured batches into the journal. It has its own thread, because it blocks on the disk.
 //!
-//! One fsync covers a *group*: all data that waits. While the flusher thread writes one group, the appender fills the
+//! One fsync covers a *group*: all buffered frames. While the flusher thread writes one group, the appender fills the
 //! next. If only one small change waits, the appender does the write itself, because waking the flusher takes longer.
 //!
 //! If the disk is full, the appender removes unneeded segments. If there are none, the appender waits and accepts no
@@ -26,11 +26,11 @@ use crate::journal::{Cursor, Disk, Eviction, Held, Holder, Retained, Retention, 
 use crate::model::{Batch, Checkpoint, Micros, Op};
 use crate::telemetry::names;
 
-/// LIMIT: the pause before a write to a full disk is retried.
+/// LIMIT: if the disk is full, how long the appender waits before it retries the write.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// LIMIT: how often the appender saves which frames destinations need. The journal keeps frames for up to this much
-/// longer than needed.
+/// LIMIT: how often the appender saves the destinations' cursors and removes old segments. So an unneeded frame may
+/// stay in the journal for this much longer.
 pub(super) const TIDY_EVERY: Duration = if cfg!(test) { Duration::from_millis(200) } else { Duration::from_secs(5) };
 
 /// LIMIT: a snapshot must leave `max_bytes / SPARE` bytes free, for the changes that arrive while it is taken.
@@ -117,8 +117,8 @@ fn describe(held: &Held) -> String {
     }
 }
 
-/// Returns whether a snapshot of `taken` bytes may grow by `more` bytes on a disk with `free` bytes left. Afterwards,
-/// the free space must still be larger than the snapshot.
+/// Returns whether a snapshot may grow by `more` bytes: the disk's remaining free space must stay larger than the
+/// snapshot. `taken` is the snapshot's size so far, and `free` is the free space now, both in bytes.
 fn leaves_as_much(free: u64, taken: u64, more: u64) -> bool {
     free.saturating_sub(more) > taken.saturating_add(more)
 }
@@ -254,8 +254,8 @@ impl Appender {
     }
 
     /// Saves which frames each destination still needs. Then removes unneeded segments while the journal exceeds its
-    /// limits. If the disk is full, pass `Some` as `full`: then the oldest segment may go even if the journal is within
-    /// its limits. The [`Eviction`] says whether that includes a segment that a snapshot or a reader needs.
+    /// limits. If the disk is full, set `full`: then the oldest segment may be removed even if the journal is within
+    /// its limits. The value of `full` says whether to do so even if a snapshot or a reader needs that segment.
     fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
         let _alone = lock(&self.cursor_lock);
         let needs = self.hub.needs();
@@ -469,8 +469,8 @@ impl Appender {
         Err(error)
     }
 
-    /// Removes segments from a full disk. Returns whether it has removed any. Removes nothing that a destination needs,
-    /// unless the journal exceeds `max_bytes`.
+    /// Frees space on a full disk, and returns whether it removed any segment. Keeps the segments that a destination
+    /// needs, unless the journal exceeds `max_bytes`.
     fn make_room(&mut self) -> Result<bool> {
         let unneeded = Some(Eviction::Nothing);
         // The current snapshot cannot continue, so give it up and free its pages.

@@ -1,9 +1,9 @@
 //! Decides where a capture begins.
 //!
 //! A capture reads the source into the journal. It begins where the journal ends, if the source still has the later
-//! changes. Otherwise the journal records a gap, and the start depends on the [`Requester`]. For a stream, the capture
-//! begins at the stream's checkpoint, or at a new pin. Without a stream, the capture begins as early as the source
-//! allows, because destinations that connect later may need all of these changes.
+//! changes. Otherwise the journal records a gap, and the start depends on the [`Requester`]. If a stream has requested
+//! the capture, the start is that stream's checkpoint, or a new pin. If no stream has, the capture begins as early as
+//! the source allows, because destinations that connect later may need all changes.
 
 use super::hub::copy_of;
 use super::{Relay, Running, blocking};
@@ -99,8 +99,8 @@ impl Relay {
         Ok((pin, tail))
     }
 
-    /// Opens the source's stream at the start of the history that the source keeps for driftless. Returns `None` if the
-    /// source keeps none, or cannot continue from there.
+    /// Opens the source's stream at the oldest position that the source has kept for driftless. Returns `None` if there
+    /// is no such position, or if the source cannot continue from it.
     async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn Tail>)>> {
         let Some(kept) = self.source.kept().await? else { return Ok(None) };
         match self.follow(&kept).await {
@@ -144,10 +144,10 @@ impl Tail for FailedTail {
     }
 }
 
-/// Returns whether a destination is ahead of the journal, which happens only if the journal has lost its newest frames.
-/// `reached` is the journal's end, and `sink` is the destination's checkpoint. Compares only the partitions that both
-/// list, because either may have forgotten ended partitions. If they share no partition, returns true unless `reached`
-/// covers `sink`.
+/// Returns whether a destination's checkpoint, `sink`, is ahead of the journal's end, `reached`. That happens only if
+/// the journal has lost its newest frames. Compares only the partitions that both checkpoints list, because either may
+/// have forgotten ended partitions. If they share no partition, the destination counts as ahead unless `reached` covers
+/// `sink`.
 fn ends_before(reached: &Checkpoint, sink: &Checkpoint) -> bool {
     match reached.iter().any(|(partition, _)| sink.names(partition)) {
         true => reached.iter().any(|(partition, at)| sink.get(partition) > at),

@@ -11,11 +11,11 @@ use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId};
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how often the capture checks whether the source's retained history has reached half of its size limit.
+/// LIMIT: how often the capture checks whether the history that the source retains is at half of its allowed size.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// LIMIT: while the journal tracks ended partitions, the capture requests the source's head once in this many periods
-/// of [`LOOK_EVERY`]. If the head no longer lists an ended partition, the journal may forget that partition.
+/// LIMIT: how often the capture requests the source's head, as a multiple of [`LOOK_EVERY`]. It asks only while the
+/// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
 const HEAD_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
 
 /// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower

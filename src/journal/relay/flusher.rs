@@ -12,10 +12,10 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::error::{Error, Result};
 use crate::journal::Writer;
 
-/// LIMIT: bytes that one core packs (compresses) per second. If the disk is faster, packing frames saves no time.
+/// LIMIT: the assumed speed of packing (compression), in bytes per second. On a faster disk, packing saves no time.
 const PACKING: f64 = 400e6;
-/// LIMIT: the smallest write that measures the disk's speed, in bytes. In smaller writes, the fsync takes most of the
-/// time.
+/// LIMIT: the flusher measures the disk's speed only on writes of at least this many bytes. In smaller writes, the
+/// fsync takes most of the time.
 const MEASURABLE_BYTES: usize = 1 << 20;
 
 /// A thread that writes to the disk.

@@ -30,8 +30,8 @@ enum ReadFrom {
     Nowhere,
 }
 
-/// The state of a follower that is behind. It reads the journal up to the frame `through`, and continues with the batch
-/// `then` in the ring.
+/// The state of a follower that is behind. The follower reads the journal up to the frame number `through`. After that,
+/// it reads the ring, starting at the batch number `then`.
 struct CatchUp {
     reader: Reader,
     through: u64,
@@ -41,7 +41,7 @@ struct CatchUp {
 /// A running read of one batch from the journal.
 type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Fetched>)>;
 
-/// A running seek to where the follower continues in the journal.
+/// A running search of the journal for the first change that the follower has not returned yet.
 type Opening = JoinHandle<Result<Box<CatchUp>>>;
 
 /// The tail of one destination. All followers of a relay share one capture, so the source is read only once.

@@ -44,9 +44,9 @@ pub(super) struct Hub {
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
     release: watch::Sender<Checkpoint>,
-    /// Whether a patch has changed a row's key since the current snapshot began. Always true between snapshots.
+    /// Whether a patch has changed a row's key during the current snapshot. True while no snapshot is running.
     pub(super) moved: Flag,
-    /// Whether a table was emptied since the current snapshot began. Always true between snapshots.
+    /// Whether a table was emptied during the current snapshot. True while no snapshot is running.
     pub(super) cleared: Flag,
 }
 
@@ -121,8 +121,8 @@ impl Hub {
     }
 
     /// Notes that the journal durably holds everything up to batch `number`. The journal ends at frame `sequence`, with
-    /// its partitions at `reached`. For each partition in which a transaction has just ended, `closed` holds the latest
-    /// such end.
+    /// its partitions at `reached`. `closed` holds the newest transaction boundary of each partition in which a
+    /// transaction has just ended.
     pub(super) fn settle(&self, number: u64, sequence: u64, reached: &Checkpoint, closed: &Checkpoint) {
         {
             let mut state = self.lock();
@@ -145,8 +145,8 @@ impl Hub {
         releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
     }
 
-    /// Records that a destination at the checkpoint `reached` needs only the frames from `needs` on. After a restart
-    /// the frame index is empty, so followers fill it with this call while they read the journal.
+    /// Adds an entry to the frame index: a destination at the checkpoint `reached` can start at the frame `needs`.
+    /// Followers call this while they read the journal, because the index is empty after a restart.
     pub(super) fn note_progress(&self, reached: &Checkpoint, needs: u64) {
         self.lock().index.note(reached, needs.saturating_sub(1));
     }

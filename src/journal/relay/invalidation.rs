@@ -18,8 +18,8 @@ use crate::model::Checkpoint;
 /// A destination: the name of its stream, and its checkpoint.
 pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
 
-/// The checkpoint at which each stream may resume after the last gap. A checkpoint is listed only if the relay has
-/// returned it as a pin, or if the source has opened a tail there.
+/// The checkpoint at which each stream may resume after the last gap. Each is known to be in the source's current
+/// history: either the relay has returned it as a pin, or the source has accepted it as the start of a tail.
 #[derive(Clone, Default)]
 pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
 

@@ -74,14 +74,14 @@ use crate::source::{Fut, Source, Tail};
 pub struct RelaySettings {
     /// The name of the journal in metrics.
     pub name: String,
-    /// The names of the streams that follow the journal. With `ack: sink`, the source keeps its history until each
-    /// stream has reported a checkpoint.
+    /// The names of the streams that follow the journal. With `ack: sink`, the relay waits for a checkpoint from each
+    /// of these streams before it lets the source discard history.
     pub names: Vec<String>,
     /// Whether the source may discard a change once the journal has it, or only once every destination has it.
     pub ack: Ack,
     /// How many bytes captured changes may take in memory.
     pub memory: usize,
-    /// Opens the journal's folder. Called once, when there is something to write.
+    /// Opens the journal's folder. The relay calls this function when it first needs the folder.
     pub disk: Box<dyn Fn() -> Result<Arc<dyn Disk>> + Send + Sync>,
     /// Returns the settings with which the journal is written.
     pub options: Box<dyn Fn() -> Options + Send + Sync>,
@@ -335,9 +335,9 @@ impl Relay {
         Ok(Some(Arc::clone(&running.insert(begun).hub)))
     }
 
-    /// Returns the position from which the stream `name` follows the journal after its first copy. The position is a
-    /// transaction boundary in the journal. The source's head is unsuitable, because the journal may lack that
-    /// position.
+    /// Returns the pin of the stream `name`: the position from which the stream follows the journal after its first
+    /// copy. The pin is a transaction boundary in the journal. It is not the source's head, because the journal may
+    /// lack that position.
     async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         let hub = self.ensure(Requester::Pin { again }).await?;
         let start = hub.transaction_boundary().await?;
@@ -385,8 +385,8 @@ struct Journaled {
 impl Source for Journaled {
     crate::without!(kept, is_near_limit);
 
-    /// Returns the source's head, plus the ended partitions that the journal still tracks. This keeps a destination
-    /// from forgetting such a partition before the destination has reported the partition's end.
+    /// Returns the source's head, plus the ended partitions that the journal still tracks. Without them, a destination
+    /// could forget an ended partition before it has told the relay that it has reached the partition's end.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
             let mut head = self.relay.source.head().await?;

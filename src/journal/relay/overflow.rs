@@ -2,9 +2,9 @@
 //!
 //! The source keeps its history only up to a size limit. At half of that limit ([`Source::is_near_limit`]), the direct
 //! stream ends with a transient error. A relay then reads the source into a journal, from the destination's last known
-//! checkpoint. The relay begins even if no pipeline asks for a stream, because the destination may hang. From then on
-//! the journal takes everything, and the source may forget what the journal has. If the destination has caught up with
-//! the journal when a stream is opened, driftless deletes the journal and reads directly again.
+//! checkpoint. The relay does not wait for the pipeline to open a new tail, because the destination may hang. From then
+//! on all changes go into the journal, and the source may forget them. When the pipeline opens a tail and has caught up
+//! with the journal, driftless deletes the journal and reads directly again.
 //!
 //! Invariants: the source may discard a change only if the destination or the journal has it. If the journal holds
 //! changes that the destination lacks, the destination reads the journal, even a journal that an earlier process left.
@@ -27,7 +27,7 @@ use crate::source::{Fut, Source, Tail};
 
 /// LIMIT: how often to check whether the source retains too much history. The check needs no I/O.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// LIMIT: the pause before a failed capture is retried, in periods of [`LOOK_EVERY`].
+/// LIMIT: after a capture has failed to start, [`Overflow`] skips this many checks of the source before it retries.
 const RETRY_EVERY: u32 = 5;
 
 /// How the source is read.
@@ -40,7 +40,7 @@ enum Mode {
 /// Opens the journal's folder without creating it; `None` if it does not exist.
 pub type OpenExisting = Box<dyn Fn() -> Option<Arc<dyn Disk>> + Send + Sync>;
 
-/// The source of one stream. It spills changes into a journal if the source retains too much history.
+/// Wraps a source for one pipeline. Spills changes into a journal if the source retains too much history.
 pub struct Overflow {
     relay: Arc<Relay>,
     name: String,

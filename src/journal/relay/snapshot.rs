@@ -1,14 +1,14 @@
 //! Keeps a recent snapshot of the source in the journal. A restore begins with a snapshot and applies later changes.
 //!
-//! Invariant: a snapshot begins and ends at a head, the newest position of the source. Its pages and the changes
-//! between the two heads together give the state at the second head. None of these changes may be a patch that changes
-//! a row's key. Such a patch takes values from the row under the old key, and the pages may have an older or newer
-//! version of that row. Before the first page is read, the source's store must show every change that the journal held
-//! at the snapshot's start.
+//! The snapshotter reads the source's head (its newest position), scans the rows in pages, and reads the head again.
+//! Invariant: applying the changes between the two heads to the pages gives the state at the second head. So before
+//! the scan, the source's store must show every change that the journal held at the snapshot's start. Also, no patch
+//! between the heads may change a row's key. Such a patch takes values from the row under the old key, and the pages
+//! may have an older or newer version of that row.
 //!
 //! If the store can be frozen, all pages are from one moment, and the snapshot is consistent at the head right after
-//! that moment. But a table that is emptied later looks empty even in that frozen view. A snapshot may have to start
-//! again if, while it is taken, a row's key changes, a table is emptied, or the tables change.
+//! that moment. But a table that is emptied later looks empty even in that frozen view. So an emptied table can force a
+//! running snapshot to start over. A changed key or a changed list of tables can do the same.
 //!
 //! A snapshot holds one page at a time in memory, and reads no faster than the journal writes. It takes less than half
 //! of the disk's free room. If a snapshot fails, the capture continues.
@@ -32,8 +32,8 @@ use crate::store::Store;
 const PAGE_BYTES: usize = 256 << 10;
 /// LIMIT: shortest and longest pause after a snapshot that failed.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
-/// LIMIT: how many times in a row a snapshot is attempted before a pause, if changes at the source keep invalidating
-/// it.
+/// LIMIT: attempts in a row to take a snapshot. If changes at the source invalidate all of them, the snapshotter backs
+/// off.
 const ATTEMPTS: u32 = 5;
 /// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the system clock may jump.
 const LOOK_EVERY: Duration = Duration::from_secs(60);

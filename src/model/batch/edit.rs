@@ -1,8 +1,8 @@
 //! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
 //!
 //! An edit preserves the number of changes, their order and the marks. So all positions stay the same. A change that is
-//! left out keeps its index but has no effect. Only a scan can remove such changes altogether, because its positions
-//! are keys and not counts. Bytes that were left out or replaced are removed from the arena, too.
+//! left out keeps its index but has no effect. Only in a page of a scan can a filter remove such a change, because
+//! positions there are keys and not counts. An edit also removes left-out and replaced bytes from the batch's arena.
 
 use super::{Batch, Op, Row, Span, Steps};
 use crate::error::Result;
@@ -136,8 +136,8 @@ impl Batch {
         self.steps = Steps::Key;
     }
 
-    /// In a scan by key, copies each change's key into its cursor. The position then comes from the cursor, so editing
-    /// the key does not change it.
+    /// Switches a batch from [`Steps::Key`] to [`Steps::Cursor`], with each change's current key as its cursor. A
+    /// filter can then edit a key without changing the position.
     fn carry_cursors(&mut self) {
         if self.steps == Steps::Key {
             for change in &mut self.buffers.changes {

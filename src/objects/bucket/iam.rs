@@ -52,8 +52,8 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
     Some(json!({"Version": "2012-10-17", "Statement": statements}))
 }
 
-/// Returns a note with the replication rule that copies `source` to `sink` without driftless. Returns `None` if S3
-/// cannot do that: both must be buckets of AWS, with the same prefix.
+/// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns
+/// `None` unless `source` and `sink` are both AWS buckets and have the same prefix.
 pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
     let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else { return None };
     if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {

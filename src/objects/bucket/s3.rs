@@ -32,7 +32,7 @@ use crate::objects::store::Object;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// LIMIT: how long credentials without an expiry time are cached.
 const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
-/// Temporary credentials are reloaded this long before they expire. They last at least 15 minutes.
+/// How long before their expiry driftless reloads temporary credentials. Such credentials last at least 15 minutes.
 const REFRESH_MARGIN: Duration = Duration::from_secs(300);
 /// The shortest time for which credentials are cached. Without this minimum, credentials that are about to expire would
 /// be reloaded for every request.
@@ -44,7 +44,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// The id of a version that was written while the bucket kept no versions.
 const UNVERSIONED: &str = "null";
 
-/// The requests to one bucket that `object_store` lacks.
+/// Sends the S3 requests that `object_store` does not offer, for one bucket.
 pub(super) struct Requests {
     /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,

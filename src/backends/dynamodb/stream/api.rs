@@ -1,9 +1,8 @@
 //! Calls the service to read a table's stream, and decides what each error means for the reader.
 //!
-//! All programs of an account together may call DescribeStream ten times a second, so this module pauses between its
-//! calls. It retries transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`]
-//! decides when to try again. The service deletes old records by its own clock, so this module reads the time from the
-//! answers.
+//! AWS allows ten DescribeStream calls a second for a whole account, so this module spaces out its calls. It retries
+//! transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`] decides when to
+//! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -261,7 +260,7 @@ impl ReadError {
     }
 }
 
-/// Returns the error for a position whose later records are gone.
+/// Returns a PositionLost error: the stream no longer has the records after a position.
 pub fn lost(attempt: &str, why: &str) -> Error {
     Error::position_lost(format!("cannot {attempt}: {why}"))
 }

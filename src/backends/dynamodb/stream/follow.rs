@@ -3,7 +3,8 @@
 //! The task is a single loop, so it sends everything in a well-defined order. It requests pages of different shards at
 //! the same time, and passes them to the tail one after the other. When a shard ends, its *children* continue it. The
 //! task first *announces* the children: it sends their first positions. Only then does it send the shard's end. The
-//! task lists the shards when the stream is opened and when a shard ends. It repeats each such listing a few times.
+//! task lists the shards when the stream is opened and when a shard ends. A new shard may appear late, so the task
+//! repeats each such listing a few times.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -40,7 +41,7 @@ const SOON: Duration = Duration::from_millis(5);
 const FAILURES: u32 = 8;
 /// How long the service may throttle a shard before driftless reports it to the operator.
 const REPORT_THROTTLING: Duration = Duration::from_secs(30);
-/// The first and the longest pause between two listings while a shard has ended and its children are not listed yet.
+/// The first and the longest pause between listings, while the task waits for the children of an ended shard to appear.
 const LISTING_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// How many times the task lists the shards again after a shard has ended, or after the stream was opened. A listing
 /// may show one child long before the other.
@@ -177,8 +178,8 @@ impl Follower {
         }
     }
 
-    /// Announces each shard that appeared in a listing only after its parent had ended. Then begins to read the shards
-    /// that are ready.
+    /// Sends the first position of each late shard (see [`Lineage::late`]). Then begins to read the shards that are
+    /// ready.
     async fn begin_shards(&mut self) -> Result<()> {
         for (shard, offset) in self.lineage.late() {
             self.announce(&shard, offset).await?;
@@ -377,8 +378,8 @@ impl Follower {
         }));
     }
 
-    /// Processes a listing of the shards. If the listing shows a child of a fully read shard, more children may still
-    /// appear. So the shard's end is sent only after another listing, at least `stream_settle` later.
+    /// Processes a listing of the shards. When a listing first shows a child of a fully read shard, more children may
+    /// still appear. So the task sends that shard's end only after another listing, at least `stream_settle` later.
     async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
         let attempt = format!("follow table {}", self.streams.access().table());

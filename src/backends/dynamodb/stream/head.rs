@@ -35,7 +35,7 @@ pub struct PendingHead {
     passed: BTreeSet<String>,
 }
 
-/// The times of one page. They show whether the reader has caught up with the shard.
+/// The timestamps of one page of records. They show whether the reader has caught up with the shard.
 #[derive(Clone, Copy, Debug)]
 pub struct PageTimes {
     /// When the page was requested.
@@ -50,8 +50,8 @@ pub struct PageTimes {
 }
 
 /// LIMIT: after this many empty pages in a row, driftless assumes that the shard has no more records. AWS documents no
-/// limit for the number of empty pages before a record. A shard takes records for four hours, so the limit allows one
-/// empty page for each twelve minutes.
+/// limit for the number of empty pages before a record. A shard is open for four hours, so this limit is enough if each
+/// empty page covers at least twelve minutes of the shard.
 const MAX_EMPTY_PAGES: u32 = 20;
 
 /// Counts the empty pages of a shard since its last record.
@@ -79,7 +79,7 @@ impl EmptyPages {
     }
 
     /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
-    /// returns when the previous empty page was requested.
+    /// returns the time at which the previous empty page was requested.
     pub fn page(&mut self, asked: Instant, second: Option<i64>) -> Option<Instant> {
         self.pages = self.pages.saturating_add(1);
         let before = self.last.replace(asked);
@@ -102,8 +102,8 @@ impl PendingHead {
         Self { from: asked + settle, settle, second: None, passed: BTreeSet::new() }
     }
 
-    /// Returns the time by which all records that existed at the request for the head are readable. An empty page that
-    /// was requested earlier does not show that the reader has caught up.
+    /// Returns the time of the request for the head, plus `settle`. By then, all older records are readable. An empty
+    /// page that was requested before this time does not prove that the reader has caught up.
     pub fn from(&self) -> Instant {
         self.from
     }

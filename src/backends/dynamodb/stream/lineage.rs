@@ -8,8 +8,8 @@
 //! - The reader sends all records of a shard, then the first positions of its children (it *announces* them), and then
 //!   the shard's end. So a lane that has received the end remembers the children, and a lane that remembers a child has
 //!   received all records of the shard.
-//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. If the lanes remember
-//!   neither a listed shard nor any of its ancestors or descendants, that is a gap.
+//! - So if a descendant of a shard is remembered, the shard has ended, whatever a listing says. If a listed shard is
+//!   not remembered and has no remembered ancestor or descendant, that is a gap.
 //! - If a shard is remembered, has not ended and is no longer listed, that is a gap.
 //! - The lanes forget a shard's end once the shard has been missing from listings for a long time (decision 0020). So a
 //!   listed shard may be unknown to all lanes, although its parent has ended. If such a shard is open, it was only
@@ -60,8 +60,8 @@ enum Stage {
     Announced,
     /// All records of the shard were sent, but not its end.
     Drained,
-    /// The shard has ended, but some lanes lack its end, so the end must still be sent. driftless knows that the shard
-    /// has ended because at startup all lanes had a position in one of its descendants.
+    /// The shard has ended, but some lanes have not recorded that, so the reader must still send the end. The proof of
+    /// the end: at startup, all lanes had a position in a descendant of the shard.
     EndPending,
     /// The end of the shard was sent.
     Ended,
@@ -86,12 +86,12 @@ impl Node {
     }
 }
 
-/// LIMIT: how many seconds longer than the lanes this process remembers an ended shard. So if the shard reappears in a
-/// listing, it is not read twice. After a day, the service has deleted the records anyway.
+/// LIMIT: after the lanes forget an ended shard, this process remembers the shard for this many more seconds. So a
+/// shard that reappears in a listing is not read twice. After a day, the shard's records are deleted anyway.
 const KEPT: i64 = 24 * 3600;
 
 /// LIMIT: how long a shard can stay open, in seconds. DynamoDB closes a shard after about a third of this time. If
-/// driftless does not know when a shard ended, it assumes that the shard's children began this long ago.
+/// driftless does not know when a shard ended, driftless assumes that the shard's children began this long ago.
 const OPEN: i64 = 12 * 3600;
 
 /// The shards of one stream: their parents, and how far each was read.
@@ -99,11 +99,11 @@ const OPEN: i64 = 12 * 3600;
 pub struct Lineage(BTreeMap<String, Node>);
 
 impl Lineage {
-    /// Builds the lineage from a listing of the shards, and from `known`, each shard's progress in the lanes'
-    /// checkpoints. `now` is the service's time in seconds when it began to send the listing.
+    /// Builds the lineage from a `listing` of the shards. `known` holds each shard's progress according to the lanes'
+    /// checkpoints. `now` is the time of the listing by the service's clock, in seconds.
     ///
     /// # Errors
-    /// The gap, if something is missing.
+    /// A [`Gap`] if unread records may be missing.
     pub fn open(known: &BTreeMap<String, Progress>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
         let parents = parents_of(listing);
         let passed = passed(known, &parents);
@@ -128,7 +128,7 @@ impl Lineage {
         Ok(lineage)
     }
 
-    /// Adds the new shards of a later listing, and notes which shards it lacks.
+    /// Adds the new shards of a later `listing`, and notes which known shards are missing from that listing.
     ///
     /// # Errors
     /// A [`Gap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
@@ -174,7 +174,7 @@ impl Lineage {
         missing.map_or(Ok(()), Err)
     }
 
-    /// Returns the listed ancestors of all shards whose first position was sent.
+    /// Returns the ancestors of every announced shard. A shard is announced once its first position was sent.
     fn before_known<'a>(&self, parents: &Parents<'a>) -> BTreeSet<&'a str> {
         let mut before = BTreeSet::new();
         let is_remembered = |node: &Node| node.stage != Stage::Found && !breaks("what_is_followed_is_over");
@@ -271,8 +271,8 @@ impl Lineage {
         self.0.get(id).is_some_and(|node| node.stage == Stage::Found)
     }
 
-    /// Returns the shards that were listed only after their parent had ended, each with its first position. That
-    /// position holds the time at which the parent ended, because the shard's records may begin that early.
+    /// Returns the *late* shards, each with its first position. A shard is late if it first appeared in a listing after
+    /// its parent had ended. Its position holds the time of the parent's end, because its records may be that old.
     pub fn late(&self) -> Vec<(String, Offset)> {
         let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
         let late = |(id, node): (&String, &Node)| {
@@ -348,8 +348,8 @@ fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator
     std::iter::successors(first, next).take(parents.len() + 1)
 }
 
-/// Returns the listed shards without listed children. A new pipeline begins to read at these shards, because new
-/// records go to them or to their later children.
+/// Returns the shards that have no child in `listing`. A new pipeline begins to read at these shards, because all new
+/// records go to them or to their future children.
 pub fn leaves(listing: &[Listed]) -> Vec<&str> {
     let followed: BTreeSet<&str> = listing.iter().filter_map(|shard| shard.parent.as_deref()).collect();
     listing.iter().map(|shard| shard.id.as_str()).filter(|id| !followed.contains(id)).collect()

@@ -8,9 +8,9 @@
 //! before that time. Sequence numbers are decimal texts of different lengths, so they are padded with zeros. Positions
 //! then sort correctly as bytes.
 //!
-//! Before the first record, the sequence number is zero. Such a position still sorts after [`Position::Start`], because
-//! `Start` means that some lane does not know the shard. With sequence number zero, the time shows whether driftless
-//! can continue. If the time is less than a day ago, the service has deleted no record of the shard.
+//! Before the first record, the sequence number is zero. Such a position differs from [`Position::Start`], which sorts
+//! before it and means that some lane does not know the shard. DynamoDB keeps records for a day. So driftless can
+//! continue from sequence number zero only if the position's time is less than a day ago.
 
 use crate::error::{Error, Result};
 use crate::model::{PartitionId, Position};
@@ -87,8 +87,8 @@ impl Offset {
         Position::at(format!("{}/{:0SECONDS$}", self.digits(), self.seen))
     }
 
-    /// Parses a position of a checkpoint. Returns `None` for [`Position::Start`]: some lane has no position in the
-    /// shard.
+    /// Parses a position of a checkpoint. Returns `None` for [`Position::Start`], which means that some lane has no
+    /// position in the shard.
     ///
     /// # Errors
     /// Corrupt if the position does not belong to a shard.

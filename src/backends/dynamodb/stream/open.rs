@@ -34,8 +34,8 @@ use crate::store::Store as _;
 const DAY: i64 = 24 * 3600;
 /// LIMIT: driftless treats a record as deleted this many seconds before it is a [`DAY`] old, because clocks differ.
 const SLACK: i64 = 120;
-/// LIMIT: for how long a listing may lack a shard that exists, as a multiple of `stream_settle`. That is a minute and a
-/// half by default. The service's own client library waits for a little more than a minute.
+/// LIMIT: how long driftless waits for a missing shard to appear in a listing, as a multiple of `stream_settle`: 90
+/// seconds by default. The service's own client library waits for a little more than a minute.
 pub(super) const STALE: u32 = 45;
 /// LIMIT: the longest pause before the shards are listed again because a shard seems to be missing.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -51,8 +51,8 @@ pub(super) struct Opened {
     pub(super) iterators: BTreeMap<String, String>,
 }
 
-/// Returns the ARN of the table's stream. Fails if driftless cannot follow the stream. If the table has no stream and
-/// `manage` allows it, turns one on.
+/// Returns the ARN of the table's stream. Fails if driftless cannot follow the stream. If the table's stream is off,
+/// turns it on if the setting `manage.stream` allows that.
 ///
 /// # Errors
 /// Refused if there is no stream, or if its records lack the new state of items. If the pipeline has `followed` a
@@ -129,8 +129,8 @@ fn no_stream(options: &Options) -> String {
 }
 
 /// Returns where a new pipeline begins to read: before the first record of every shard without children. So the
-/// pipeline replays the older changes in these shards before it gets new ones. `again` is true if the pipeline has
-/// followed a stream before.
+/// pipeline first replays the changes that these shards already hold. `again` is true if the pipeline has followed a
+/// stream before.
 ///
 /// # Errors
 /// As [`stream_arn`].

@@ -20,7 +20,7 @@ const THROTTLED: Duration = Duration::from_millis(200);
 /// LIMIT: the longest pause after repeated throttling. It must be far shorter than the fifteen minutes for which an
 /// iterator is valid.
 const LONGEST: Duration = Duration::from_secs(5);
-/// How long until the pause after throttling is halved.
+/// Throttling raises the minimum pause. That pause then halves each time this interval passes.
 const HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// How many records a page had. This decides the pause before the next request.
@@ -70,8 +70,8 @@ impl Schedule {
         self.due
     }
 
-    /// Like [`Schedule::due`], for a caller that waits for a page requested at `since` or later. May bring the request
-    /// forward to `since`, but still respects the minimum pause and any backoff.
+    /// Like [`Schedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
+    /// after `since`. The earlier time still respects the minimum pause and any backoff.
     pub fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| (answered + SOON.max(self.min_pause())).max(since));
         self.due.min(soonest.max(self.not_before))

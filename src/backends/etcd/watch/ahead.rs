@@ -27,7 +27,7 @@ use crate::source::Fut;
 
 /// The most revisions that etcd sends to a lagging watch in one batch.
 const SERVER_BATCH: i64 = 1_000;
-/// LIMIT: watches that read ahead at the same time. Each may buffer a whole window of an HTTP/2 stream.
+/// LIMIT: the most watches that read ahead at once. Each may buffer a full HTTP/2 flow-control window of events.
 const AHEAD: usize = 3;
 /// The most watches that are open on one connection. The connection's flow-control window must have room for them all.
 pub(in crate::backends::etcd) const WATCHES: u32 = AHEAD as u32 + 2;
@@ -78,9 +78,9 @@ impl ReadAhead {
         self.making = Some(Box::pin(async move { Ok((start, made.await?)) }));
     }
 
-    /// Waits for one of two events. If a new watch has opened, the caller must call [`ReadAhead::take`]. If the next
-    /// watch begins to deliver, the caller must call [`ReadAhead::take_next_watch`]. The second event counts only once
-    /// the stream's revision, `cursor`, has reached the start of that watch. Cancel-safe.
+    /// Waits until the caller has work to do. Cancel-safe. `cursor` is the stream's revision.
+    /// - `Made`: an attempt to open a watch has finished. Call [`ReadAhead::take`].
+    /// - `Delivering`: `cursor` has reached the next watch, and it has responded. Call [`ReadAhead::take_next_watch`].
     pub(super) async fn ready(&mut self, cursor: i64) -> Ready {
         let Self { links, making, .. } = self;
         let delivering = async {

@@ -31,7 +31,7 @@ pub enum Update {
     Revisions(Vec<PbEvent>, i64),
     /// Nothing happened to the watched keys up to this revision.
     Quiet(i64),
-    /// The cluster has compacted the revisions after the stream's position, up to this one.
+    /// The cluster has compacted revisions that the stream still needs. The value is the revision of the compaction.
     Compacted(i64),
     /// The server ended the watch, for this reason.
     Refused(String),

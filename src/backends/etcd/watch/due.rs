@@ -34,7 +34,7 @@ pub struct LeaseSchedule {
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// The expiry time with which the stream last delivered all keys of the lease.
+    /// The end of the lease, as it was when the stream last delivered the lease's keys.
     delivered: LeaseEnd,
     due: Instant,
     /// When the lease becomes overdue: after two thirds of the time that it had left at the last read.

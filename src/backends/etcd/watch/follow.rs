@@ -3,8 +3,8 @@
 //!
 //! A mark is a position from which a tail can resume. Invariant: the task sets a mark only after a whole revision, a
 //! reliable progress notification, or a row of a renewed lease. The task begins a batch only when it has something to
-//! deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the task. Time
-//! spent blocked does not count towards the watch's timeouts.
+//! deliver, and sends the batch before it waits for anything else. So only a slow consumer can block the task. While
+//! the task is blocked, the watch's timeouts do not run.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -430,9 +430,9 @@ impl Follower {
         self.wait_for_consumer(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
     }
 
-    /// Waits for the consumer. The wait does not count towards the watch's timeouts. The task reads no leases
-    /// meanwhile, so a key may expire at the destination although its lease was renewed at the source. If leases become
-    /// overdue, requests for the source's head wait until the task has read those leases.
+    /// Awaits `wait`, a future that depends on the consumer. The watch's timeouts do not run meanwhile. The task also
+    /// polls no leases, so a key that was renewed at the source may expire at the destination. If leases become
+    /// overdue, `Source::head` blocks until the task has polled them.
     async fn wait_for_consumer<T>(&mut self, wait: impl Future<Output = T>) -> T {
         let (since, mut wait) = (Instant::now(), pin!(wait));
         let done = loop {

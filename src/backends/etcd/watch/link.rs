@@ -140,11 +140,11 @@ impl Link {
         }
     }
 
-    /// Waits until the watch delivers something; [`Link::next`] still returns it. Cancel-safe.
+    /// Waits for the watch's first response, and keeps that response for [`Link::next`]. Cancel-safe.
     ///
     /// # Errors
-    /// When the watch has ended. That also happens if its first revision is compacted: the server says so only after it
-    /// has confirmed the watch.
+    /// If the watch has ended, for example because its first revision is compacted. The server confirms such a watch
+    /// first, and cancels it afterwards.
     pub(super) async fn first_response(&mut self) -> Result<()> {
         let answer = self.next().await?;
         let ended = answer.canceled || answer.compact_revision > 0;
@@ -181,8 +181,8 @@ pub(super) fn compacted(cursor: i64, revision: i64) -> Error {
     ))
 }
 
-/// Fails if a watch cannot start after the revision `cursor`. A read at that revision proves two things: the cluster
-/// has reached it, and has compacted nothing after it.
+/// Fails if a watch cannot start after the revision `cursor`. Tries a read at `cursor`. If the read succeeds, the
+/// cluster has reached `cursor` and still has all later revisions.
 async fn check_history(reader: &Reader, cursor: i64) -> Result<()> {
     if cursor == 0 {
         return Ok(());

@@ -1,9 +1,8 @@
 //! Polls leases for renewals while the watch runs, and reads the rows of renewed leases again.
 //!
-//! One read runs at a time, concurrently with the watch. Each row that it returns carries the revision that wrote it.
-//! The row enters the stream, except in two cases:
-//! - The stream has not reached that revision yet. The watch will deliver the row later.
-//! - The stream has already delivered a newer row of the key.
+//! One read runs at a time, concurrently with the watch. The stream delivers each row that a read returns, unless:
+//! - The row is newer than the stream's revision. The watch will deliver the row later.
+//! - The stream has already delivered a newer row of the same key.
 //!
 //! So no key goes back to an older row (decision 0015).
 
@@ -21,9 +20,9 @@ use crate::backends::etcd::read::Reader;
 use crate::error::{Fault, Result};
 use crate::source::Fut;
 
-/// LIMIT: leases that one read asks for. `lease_budget` spreads these requests over time.
+/// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.
 const AT_ONCE: usize = 16;
-/// LIMIT: keys per [`Job`]. Up to this number, the keys of several renewed leases share a job, to save round trips.
+/// LIMIT: a [`Job`] with fewer keys than this also takes the keys of the next renewed lease, to save round trips.
 const KEYS_PER_JOB: usize = 1_000;
 /// LIMIT: bytes of rows that are read at once.
 const PAGE_BYTES: usize = 1 << 20;
@@ -82,19 +81,19 @@ pub(super) struct Refresh {
     reading: Option<Fut<'static, ReadResult>>,
     /// No read begins before this time, because the cluster did not answer the last one.
     paused_until: Option<Instant>,
-    /// The keys that the stream delivered during this read, with their revisions; `None` when they were too many.
+    /// The keys that the stream delivered during the running read, with their revisions; `None` above [`TOUCHED_MAX`].
     touched: Option<HashMap<Vec<u8>, i64>>,
     /// The number of finished jobs.
     done: u64,
-    /// Whether the first walk over all keys with a lease is still running.
+    /// Whether the initial scan, which finds all keys that have a lease, is still unfinished.
     first: bool,
     missed: Option<Missed>,
-    /// Leases whose keys the server refuses to list: the user may not read all of them, or there are too many.
+    /// Leases whose keys etcd refuses to list, because our etcd user may not read some keys or the list is too long.
     unlistable: BTreeSet<i64>,
     /// Whether the next read polls leases. Polls alternate with jobs, so that a long scan does not delay them.
     ask_next: bool,
-    /// Set if the checkpoint lies inside a transaction: the revision before that transaction. The stream delivers no
-    /// rows of renewed leases until it has delivered the whole transaction.
+    /// If the checkpoint lies inside a transaction, this is the revision before that transaction. The stream then
+    /// delivers the rest of the transaction before any row of a renewed lease.
     partial: Option<i64>,
 }
 
@@ -119,9 +118,9 @@ impl Refresh {
         }
     }
 
-    /// Returns whether any lease is overdue. If so, [`Refresh::is_settled`] is false until that lease is read again.
-    /// Call this while a slow consumer blocks the task. The keys of an overdue lease may have expired at the
-    /// destination, although they still exist at the source.
+    /// Returns whether any lease is overdue. Call this while a slow consumer blocks the task. The keys of an overdue
+    /// lease may have expired at the destination, although they still exist at the source. So after a result of true,
+    /// [`Refresh::is_settled`] returns false until the task has read the overdue leases again.
     pub(super) fn miss(&mut self, now: Instant) -> bool {
         let late = self.due.late(now) > 0;
         if late {

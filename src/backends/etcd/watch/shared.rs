@@ -16,8 +16,8 @@ pub(crate) struct Shared {
     tails: AtomicU64,
     /// The revision that the watch must reach.
     target: watch::Sender<i64>,
-    /// Whether the tail still has leases to read. It reads all leases when it starts. After a slow consumer has blocked
-    /// it, it reads the leases that became overdue.
+    /// Whether the tail still has leases to read. A new tail must read all leases. A tail that a slow consumer has
+    /// blocked must read the leases that became overdue meanwhile.
     reading: watch::Sender<bool>,
     /// The last position that the tail delivered.
     delivered: Mutex<Option<Position>>,

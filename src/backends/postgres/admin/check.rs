@@ -101,8 +101,8 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     })
 }
 
-/// Detects a connection pooler: the process id that a pooler reports at login differs from `pg_backend_pid()`. A pooler
-/// in transaction mode also lets two connections share a server process, or moves a connection to another process.
+/// Detects a connection pooler. Behind a pooler, the process id reported at login differs from `pg_backend_pid()`. The
+/// pooler is in transaction mode if two connections share a server process, or if a connection changes its process.
 async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
     let mut first = endpoint.plain().await.ok()?;
     let used = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;

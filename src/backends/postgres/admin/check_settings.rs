@@ -173,7 +173,7 @@ pub fn waits_for(standbys: &str, application_name: &str) -> bool {
     })
 }
 
-/// Checks whether commits at the source would wait for the destination.
+/// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
 pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
     waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
         Finding::error(

@@ -100,8 +100,8 @@ pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Resul
     })
 }
 
-/// Finds triggers and rules that fire even in replica mode, each with the statement that prevents this. Lists the
-/// trigger of a partitioned table once, not for each partition.
+/// Finds triggers and rules that fire even in replica mode. Returns for each an SQL statement that stops it from firing
+/// there. Lists the trigger of a partitioned table once, not for each partition.
 const REPLICA_TRIGGERS: &str = "\
     select pg_catalog.format('trigger %I of table %s', t.tgname, c.oid::regclass), \
         pg_catalog.format('alter table %s enable trigger %I', c.oid::regclass, t.tgname) \

@@ -29,7 +29,7 @@ fn statement(endpoint: &Endpoint, layout: Layout) -> String {
 /// server.
 ///
 /// # Errors
-/// Any connection error, except that the database does not exist.
+/// If a connection fails. It is not an error if the endpoint's database is missing.
 async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Client>> {
     match endpoint.session(&Session::ADMIN).await {
         Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
@@ -67,7 +67,7 @@ pub async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()
 /// Checks whether the endpoint's database exists. Returns a finding if it is missing, otherwise `None`.
 ///
 /// # Errors
-/// Any connection error, except that the database does not exist.
+/// If the connection fails for any reason other than the missing database.
 pub async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(None) };
     let sql = "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";

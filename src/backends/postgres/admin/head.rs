@@ -81,11 +81,11 @@ pub async fn flushed(client: &Client) -> Result<Lsn> {
     text.map_err(|error| translate(&error, END))?.parse()
 }
 
-/// Finds the head: once a stream reaches this position, it has delivered every finished transaction.
+/// Finds the head: the log position that a stream must reach to have delivered every finished transaction.
 ///
-/// A server flushes whole pages, so the flushed log may end inside a record of an open transaction. A stream cannot
-/// reach that position until the transaction writes more. So the tracker caps the head at the end of a complete record,
-/// and moves this cap forward only when a transaction ends.
+/// The end of the flushed log would not do. A server flushes whole pages, so that end may lie inside a record of an
+/// open transaction. A stream cannot get there until the transaction writes more. So the tracker caps the head at the
+/// end of a complete record, and moves this cap forward only when a transaction ends.
 #[derive(Debug, Default)]
 pub struct HeadTracker(Option<(String, Lsn)>);
 

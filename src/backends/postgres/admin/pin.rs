@@ -47,8 +47,8 @@ impl Pin {
 }
 
 /// Takes a [`Pin`]. First creates the publication and the slot, if they are missing or unusable. Each of `tables` must
-/// have a usable key. Set `followed` if this process is already reading the slot; `pin` then leaves that connection
-/// open.
+/// have a usable key. Set `followed` if this process is already reading the slot. The function then does not wait for
+/// the slot to become free.
 pub async fn pin(endpoint: &Endpoint, options: &Options, tables: &[TableName], followed: bool) -> Result<Pin> {
     let client = endpoint.session(&Session::ADMIN).await?;
     let publication = options.publication();
@@ -168,9 +168,9 @@ async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
     client.query_one_scalar(sql, &[]).await.map_err(|error| translate(&error, WAITING))
 }
 
-/// Allocates a transaction id, which is higher than those of all open transactions. A snapshot's `xmax` would not do:
-/// `xmax` follows the newest transaction that has *ended*, so open transactions can have higher ids. Returns `None` on
-/// a standby, where replayed changes are visible at once.
+/// Allocates a new transaction id. All open transactions have lower ids. A snapshot's `xmax` gives no such guarantee,
+/// because it is only one above the highest id that has *ended*. Returns `None` on a standby, where replayed changes
+/// are visible at once.
 pub async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
     let sql =
         "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";

@@ -4,9 +4,9 @@
 //! in between. If it starts beyond the end of the log, the server silently waits forever. So this module checks both
 //! before a stream is opened.
 //!
-//! A position does not say which timeline it belongs to. So the saved position counts as lost if a timeline switch lies
-//! between the slot's confirmed position and the saved position. Only a confirmed position after the switch proves that
-//! the stream has followed the new timeline.
+//! A failover starts a new timeline, but a position does not name its timeline. If the saved position lies after a
+//! timeline switch, it could belong to either timeline. It then counts as lost, unless the slot's confirmed position
+//! lies after the switch, too. That proves that the stream has followed the new timeline.
 
 use crate::backends::postgres::admin::head::Identity;
 use crate::backends::postgres::admin::history::Fork;

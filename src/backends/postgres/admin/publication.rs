@@ -1,10 +1,10 @@
 //! Manages the publication of a stream, so that it contains exactly the replicated tables.
 //!
-//! If a table without a replica identity is published, its UPDATEs and DELETEs fail at the source. So driftless adds
-//! the tables, which locks them, and checks them in the same transaction. It rolls back if a table has no replica
-//! identity. [`withdraw_keyless`] removes a table that loses its key later. Invariants: the publication never uses FOR
-//! ALL TABLES, IN SCHEMA, row filters or column lists. It publishes the changes of a partition under the root table's
-//! name.
+//! If a published table has no replica identity, the source refuses UPDATEs and DELETEs on it. So driftless adds the
+//! tables and checks their identities in one transaction, while the tables are locked. If a table has no identity,
+//! driftless rolls back. [`withdraw_keyless`] removes a table that loses its key later. Invariants: the publication
+//! never uses FOR ALL TABLES, IN SCHEMA, row filters or column lists. It publishes the changes of a partition under the
+//! root table's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -251,9 +251,8 @@ pub fn removal_statement(name: &str, tables: &[TableName]) -> String {
     format!("alter publication {} drop table {}", quoted(name), list(tables))
 }
 
-/// Removes tables without a key from the publication ([`withdraw_keyless`]), and fails if table `oid` is still
-/// published afterwards. The stream calls this when a change shows that table `oid` had no key at the time of the
-/// change.
+/// Calls [`withdraw_keyless`], and fails if table `oid` is still published afterwards. The stream calls this when it
+/// receives a change that was made while table `oid` had no key.
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
@@ -279,9 +278,9 @@ pub async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -
 
 /// Runs the statements `sql` in one transaction. Cancel-safe.
 ///
-/// The statements of one query form an implicit transaction, which the server itself rolls back after an error. After
-/// an explicit `begin`, the client would have to roll back. A cancelled caller would not, and the session would stay in
-/// a failed transaction.
+/// Sends all statements as one query, without `begin`. The server runs such a query as one transaction, and rolls it
+/// back after an error. With `begin`, the client would have to send `rollback`. A cancelled future cannot do that, so
+/// the session would stay in a failed transaction.
 async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tokio_postgres::Error> {
     client.batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}")).await
 }

@@ -69,8 +69,8 @@ impl SlotState {
         Retention::of(retained, limit) != Retention::Fine && unread < limit / 4
     }
 
-    /// Fails if the slot `name` is not a permanent pgoutput slot, or if another process reads it. Do not drop the slot
-    /// because of this error: it may hold changes that the sink still needs.
+    /// Fails if the slot `name` is not a permanent pgoutput slot, or if another process reads it. If this check fails,
+    /// the caller must not drop the slot: the slot may hold changes that the sink still needs.
     pub fn usable_by(&self, name: &str, application_name: &str) -> Result<()> {
         let attempt = format!("use replication slot {name}");
         let advice = "choose another `name` for this pipeline, or drop the slot";
@@ -165,7 +165,7 @@ pub fn statement(name: &str) -> String {
 }
 
 /// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
-/// open transactions to end. Meanwhile this function looks them up through `monitor`, and logs them periodically.
+/// open transactions to end. Meanwhile this function logs those transactions; see [`wait_and_log_blockers`].
 pub async fn create(conn: &mut ReplicationConn, monitor: &Client, name: &str, every: Duration) -> Result<Lsn> {
     const FAILOVER: &str = "(SNAPSHOT 'nothing', FAILOVER)";
     const ORDINARY: &str = "(SNAPSHOT 'nothing')";
@@ -213,8 +213,8 @@ fn with_advice(error: QueryError, attempt: &str) -> Error {
     Error::refused(format!("{}; {advice}", error.during(attempt)))
 }
 
-/// Awaits `work`, and meanwhile logs which transactions block the server process `pid`. Looks them up in the session
-/// `monitor`, once per interval `every`.
+/// Awaits `work`, and meanwhile logs which transactions block the server process `pid`. `monitor` is the session that
+/// queries for these transactions, and `every` is the time between two queries.
 async fn wait_and_log_blockers<T>(
     work: impl Future<Output = T>,
     monitor: &Client,

@@ -1,7 +1,7 @@
 //! Finds data that driftless does not copy although it matches the patterns in `tables`, such as materialized views. A
 //! comparison of rows would not notice that this data is missing.
 //!
-//! Invariant: `verify` either compares the data that the patterns cover, or lists it through this module.
+//! Invariant: `verify` compares all data that the patterns cover, except the data that this module lists.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::model::Unseen;
 const ATTEMPT: &str = "look for data that is not copied";
 
 /// Finds relations that hold rows and are not tables: materialized views and foreign tables. Also finds TimescaleDB's
-/// hypertables, because driftless does not copy their chunks, which hold the rows.
+/// hypertables: their rows are in separate tables (chunks), which driftless does not copy.
 const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::text
     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
     where n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless') and n.nspname !~ '^_timescaledb_'
@@ -28,9 +28,8 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
              where i.inhparent = c.oid and kn.nspname ~ '^_timescaledb_'))
     order by 1, 2";
 
-/// Lists the source's data that is not copied. If `everything` is set, the list includes tables that cannot be
-/// replicated, and sequences that the role may not read. `driftless check` has findings of its own for these tables and
-/// sequences.
+/// Lists the source's data that is not copied. `everything` adds the tables that cannot be replicated and the sequences
+/// that the role may not read. (`driftless check` reports both kinds separately.)
 pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
     let rows = client.query(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
@@ -75,8 +74,8 @@ pub async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) 
     Ok(all)
 }
 
-/// Lists how the destination's tables differ from the source's. With `count`, also counts rows whose computed values
-/// differ, which reads whole tables.
+/// Lists how the destination's tables differ from the source's. With `count`, also counts the rows in which a generated
+/// column has a wrong value. Counting reads whole tables.
 pub async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count: bool) -> Result<Vec<Unseen>> {
     let shapes = catalog::find(source, scope, Need::Scan).await?.tables;
     let theirs = catalog::counterparts(sink, &shapes).await?;
@@ -140,9 +139,9 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
     Ok(all)
 }
 
-/// Compares a generated column of the source (`ours`) with the same column in the destination's table (`theirs`). Both
-/// need the same expression, because the stream does not carry generated values. If the definitions differ and `count`
-/// is set, also counts the rows whose value is not the result of the source's expression.
+/// Compares a generated column of the source (`ours`) with the same column in the destination's table (`theirs`). The
+/// stream does not carry generated values, so both columns need the same expression. If the expressions differ and
+/// `count` is set, also counts the destination's rows in which the column has a wrong value.
 async fn check_generated_column(
     sink: &Client,
     theirs: &Shape,

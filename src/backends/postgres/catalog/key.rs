@@ -50,8 +50,8 @@ impl Candidate {
     }
 }
 
-/// Chooses the key of the table `shape` from its indexes `candidates`. If `tail` is set, the server must also log
-/// the key with every change. `mismatched_partitions` lists partitions whose replica identity is not the table's.
+/// Chooses one of the indexes `candidates` as the key of table `shape`. If `tail` is set, requires that the server logs
+/// the key with every change. `mismatched_partitions` lists partitions whose replica identity differs from the table's.
 ///
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.

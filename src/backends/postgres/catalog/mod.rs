@@ -1,8 +1,8 @@
 //! Reads table definitions from a server's catalog.
 //!
-//! Patterns select the tables. For each table, this module reads all that is needed to read its rows and to create it
-//! again. It refuses a table without a usable key, and a table whose changes the server would not log; one message
-//! names all refused tables. A partitioned table counts as one table, its root.
+//! Patterns select the tables. A definition says how to read a table's rows, and how to create the table elsewhere.
+//! This module refuses a table if it has no usable key, or if the server would not log its changes. One error names all
+//! refused tables. A partitioned table and its partitions count as one table.
 //!
 //! All statements are read-only. Definitions are read in a transaction of their own with an empty search path, so every
 //! name in them comes out qualified. Nothing here reads a table's contents.
@@ -56,8 +56,8 @@ pub enum Need {
     Scan,
     /// The caller reads the rows and follows their changes. The server must log the key of every change.
     Tail,
-    /// The caller writes rows at a destination, and needs only the columns: the key comes from the source's table. So
-    /// no table is refused. If a table has no usable key, its `Shape::key` is empty.
+    /// The caller writes rows to a destination's table. It needs only the columns, because it uses the key of the
+    /// source's table. So no table is refused; a table without a usable key gets an empty `Shape::key`.
     Columns,
 }
 
@@ -120,8 +120,8 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
     .await
 }
 
-/// Reads the definitions of the sink's tables that have the same names as `sources`. Each gets the key and the row
-/// format (text or binary) of the source's table; columns are matched by name. Do not call it within a transaction.
+/// Reads the definitions of the sink's tables that have the same names as `sources`. Each definition takes its key and
+/// row format (text or binary) from the source's table, matching columns by name. Do not call it within a transaction.
 ///
 /// # Errors
 /// Config if a table lacks a column of the source's key.
@@ -190,8 +190,8 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
     Ok(())
 }
 
-/// Reads the definitions of the tables `oids`, none of which is a partition. `binary`: whether the source's bodies are
-/// in binary form. Do not call it within a transaction.
+/// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
+/// rows in binary form. Do not call it within a transaction.
 pub async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
     in_transaction(client, async {
         let mut found = read::tables(client, oids, need).await?;
@@ -241,8 +241,8 @@ pub struct Sequences {
     pub refused: Vec<String>,
 }
 
-/// Reads the state of the sequences that `tables` (object ids) use, and of the standalone sequences that match
-/// `patterns`. An unreadable sequence does not affect the others.
+/// Reads the state of each sequence that one of `tables` (object ids) uses, and of each standalone sequence that
+/// matches `patterns`. If the role may not read a sequence, its name goes into [`Sequences::refused`].
 pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) -> Result<Sequences> {
     let (mut found, mut readable) = (Sequences::default(), Vec::new());
     let mut all = read::sequences(client, tables).await?;

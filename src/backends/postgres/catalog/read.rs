@@ -101,7 +101,7 @@ where c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname not in ('inf
     and classid = 'pg_attrdef'::regclass)
 order by 3, 4";
 
-/// Finds the extensions that created the functions and operator classes of defaults, constraints and indexes.
+/// Finds the extensions on which the tables `$1` depend, for example because a default calls an extension's function.
 const EXTENSIONS: &str = "
 with part as materialized (
     select adrelid as tab, 'pg_attrdef'::regclass::oid as class, oid from pg_attrdef where adrelid = any($1)
@@ -169,8 +169,8 @@ pub(super) async fn kv_required(client: &Client) -> Result<u32> {
     })
 }
 
-/// Finds the tables that the patterns cover, and their children by inheritance, without partitions. Returns the object
-/// ids of these tables, and the tables that it refuses.
+/// Finds the tables that the patterns cover, and the tables that inherit from them. Partitions do not count as tables.
+/// Returns the object ids of the tables found, and a refusal for each match that cannot be copied, such as a view.
 pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(Vec<u32>, Vec<Refusal>)> {
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());

@@ -135,8 +135,8 @@ impl Types {
         }
     }
 
-    /// Adds to `types` the user-defined types that the type `oid` needs, and that type itself. Each type comes after
-    /// those that it needs. `unsupported` gets the types that driftless cannot create.
+    /// Adds the type `oid` to `types`, after the types that it depends on. Skips built-in types. If driftless cannot
+    /// create a type, adds a description of that type to `unsupported` instead.
     pub fn add_needed(&self, oid: u32, types: &mut Vec<UserType>, unsupported: &mut Vec<String>) {
         let Some(one) = self.0.get(&oid) else { return };
         if one.schema == "pg_catalog" || one.schema == "information_schema" {

@@ -1,10 +1,10 @@
 //! Opens an authenticated connection to an endpoint: tries each server, with or without TLS, then logs in.
 //!
 //! Driver sessions and replication connections use the same code up to the login. As in libpq, driftless tries the next
-//! server if one cannot be reached, is starting up or does not match `target_session_attrs`. If a server refuses the
-//! login, the search ends. After a failed TLS handshake or a refusal by `pg_hba.conf` (28000), driftless may try again
-//! with or without TLS. It never tries again after a wrong password, because the password could then travel
-//! unencrypted.
+//! server if a server is unreachable, is starting up or does not match `target_session_attrs`. If a server refuses the
+//! login, driftless tries no other server. If the TLS handshake fails or `pg_hba.conf` refuses the connection (28000),
+//! `sslmode` may allow a second attempt with TLS switched off or on. After a wrong password driftless never retries,
+//! because the retry could send the password unencrypted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct Inner {
     info: ConnInfo,
     auth: AuthMode,
     application_name: String,
-    /// The connection string with its `${file:…}` references. driftless reads these files again to get a new password.
+    /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
     configured: Option<Secret>,
     spare: Spare<Client>,
 }

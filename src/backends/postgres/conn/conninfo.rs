@@ -72,8 +72,8 @@ pub enum Roots {
     File(PathBuf),
     /// The operating system's store (`sslrootcert=system`).
     System,
-    /// The default file, `~/.postgresql/root.crt`. If it does not exist, `verify-*` uses the operating system's store,
-    /// as in pgx, and weaker modes accept any certificate.
+    /// The default file, `~/.postgresql/root.crt`. If the file is missing, `verify-ca` and `verify-full` use the
+    /// operating system's root certificates, as in pgx. Weaker modes then accept any certificate.
     DefaultFile(Option<PathBuf>),
 }
 
@@ -216,8 +216,8 @@ impl Parameters {
         if self.0.contains_key(&key) { Ok(()) } else { self.put(key, value) }
     }
 
-    /// Returns the value of the key `options`, and appends `-c name=value` for each key that is a session setting, such
-    /// as `search_path`. pgx accepts such keys; libpq accepts these settings only within `options`.
+    /// Returns the value of the key `options`, with `-c name=value` appended for each session setting in the connection
+    /// string, such as `search_path=app`. pgx accepts a setting as a key of its own; libpq does not.
     fn options(&mut self) -> Option<String> {
         let options = self.take("options");
         let settings = self.0.iter().filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));

@@ -1,9 +1,8 @@
 //! Opens a stream to one address of a server, encrypted as `sslmode` says.
 //!
 //! It follows libpq, "SSL Session Encryption" and "Direct TLS". Each `sslmode` allows one or two attempts, with or
-//! without TLS. The server's answer to the first attempt decides whether driftless makes the second. Invariants: after
-//! the server has agreed to TLS, no unencrypted byte is accepted. `require` and stronger modes never connect without
-//! TLS.
+//! without TLS. The server's answer to the first attempt decides whether driftless makes the second. Invariants: once
+//! the server has agreed to TLS, driftless accepts no unencrypted byte. `require` and stronger modes always use TLS.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Translates errors of a PostgreSQL server, its driver or the socket into [`Error`].
 //!
-//! Invariant: only severity, SQLSTATE, the primary message and the names of schema, table, column, type and constraint
-//! get through. DETAIL, HINT, WHERE and QUERY can hold values of rows and are dropped. For classes 22, 23, 44 and P0
-//! the primary message is dropped too, because it can quote a value. `fault_of` decides the fault of each SQLSTATE.
-//! The codes are in Appendix A of PostgreSQL's manual.
+//! Invariant: an error keeps only the severity, SQLSTATE, primary message, and names of objects such as the table.
+//! driftless drops DETAIL, HINT, WHERE and QUERY, which can hold values of rows. For SQLSTATE classes 22, 23, 44 and P0
+//! it also drops the primary message, which can quote a value. `fault_of` maps each SQLSTATE to a [`Fault`]. Appendix A
+//! of PostgreSQL's manual lists the codes.
 
 use std::io;
 
@@ -52,7 +52,7 @@ impl ServerError {
         this
     }
 
-    /// Reads the fields that may be shown from an error of the driver.
+    /// Takes a driver's error, and copies the fields that driftless may show.
     pub fn from_driver(error: &DbError) -> Self {
         let about = [
             ("schema", error.schema()),
@@ -74,8 +74,8 @@ impl ServerError {
         if self.lacks_partition() { Fault::Refused } else { fault_of(&self.code) }
     }
 
-    /// Whether the error says that a partitioned table has no partition for a row. Such an error names a table but no
-    /// constraint. Check constraints use the same SQLSTATE but name a constraint; triggers name no table.
+    /// Whether the error says that a partitioned table has no partition for a row. Check constraints and triggers can
+    /// raise the same SQLSTATE. Only a missing partition's error names a table and no constraint.
     fn lacks_partition(&self) -> bool {
         let names = |what: &str| self.about.iter().any(|(about, _)| *about == what);
         self.code == SqlState::CHECK_VIOLATION.code() && names("table") && !names("constraint")

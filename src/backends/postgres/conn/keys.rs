@@ -6,7 +6,7 @@
 pub enum Rule {
     /// driftless uses the key.
     Used,
-    /// The key is a setting of the session, which driftless adds to `options`. Only pgx accepts such keys.
+    /// A session setting, such as `search_path`. driftless adds it to `options`. pgx accepts such keys, libpq does not.
     Setting,
     /// The key tunes a feature that driftless does not have.
     Ignored,

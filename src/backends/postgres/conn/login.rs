@@ -1,7 +1,7 @@
 //! Logs in to a server, either through the driver or by speaking the wire protocol directly.
 //!
 //! In both cases the login starts on an open stream, after the TLS handshake if there is one. So the driver does no
-//! handshake of its own. It only takes the channel binding from an encrypted stream.
+//! handshake of its own. From an encrypted stream it only gets the certificate's hash, for SCRAM's channel binding.
 
 use std::future::{Ready, ready};
 use std::io;

@@ -14,8 +14,8 @@ use crate::error::Result;
 /// LIMIT: how long after its login a session may be reused.
 const LIFE: Duration = Duration::from_secs(2);
 
-/// Holds a session while it is idle. A timer task has the only strong reference to the slot. After [`LIFE`], the task
-/// drops the slot, and so closes the idle session.
+/// Holds a session while it is idle. A timer task owns the slot; all other references are weak. After [`LIFE`], the
+/// task drops the slot, which closes the idle session.
 type Slot<T> = Mutex<Option<T>>;
 
 /// Caches the most recently opened session for [`LIFE`].

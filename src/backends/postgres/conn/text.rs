@@ -31,8 +31,8 @@ pub fn read(text: &str) -> Result<Pairs> {
     }
 }
 
-/// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Empty if it
-/// cannot be read.
+/// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Returns an
+/// empty string if `text` cannot be parsed.
 pub fn without_passwords(text: &str) -> String {
     let pair = |(key, value): (String, String)| {
         let value = if key.ends_with("password") { "PASSWORD" } else { value.as_str() };
@@ -72,8 +72,8 @@ pub(super) fn wrong(why: &str) -> Error {
     Error::config(format!("cannot read the PostgreSQL connection string: {why}"))
 }
 
-/// Returns `key` as an error message may show it. A word that cannot be a key is hidden, because it may be part of a
-/// password.
+/// Returns `key` for use in an error message. If `key` does not look like the name of a key, returns a placeholder,
+/// because the text may be part of a password.
 pub fn shown(key: &str) -> &str {
     let named = !key.is_empty() && key.len() <= 40 && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
     if named { key } else { "(not shown)" }
@@ -110,10 +110,10 @@ fn read_url(rest: &str) -> Result<Pairs> {
     Ok(pairs)
 }
 
-/// Whether a URL's user name or password contains an unescaped `/` or `?`. That character ends `authority`
-/// (`user:password@host:port`) too early, so the `@` lands in `tail`, the rest of the URL. An `@` in `tail` is no
-/// proof, because a database name or a parameter may contain one. So `authority` must also have an invalid port, or the
-/// text after the `@` must look like a host.
+/// Whether a URL's user name or password contains an unescaped `/` or `?`. For example, `user:pa/ss@host` is split too
+/// early: `authority` is `user:pa`, and the `@` lands in `tail`. But a database name or a parameter may also contain an
+/// `@`. So the result is true only if, in addition, `authority` has an invalid port or the text after the `@` looks
+/// like a host.
 fn is_cut_within_password(authority: &str, tail: &str) -> bool {
     let Some((before, after)) = tail.split_once('@').filter(|_| !authority.contains('@')) else { return false };
     let is_port = |one: &str| {

@@ -1,9 +1,9 @@
 //! Fetches access tokens from Azure or Google Cloud. A token replaces the password.
 //!
-//! For Azure (Entra ID), driftless uses the first configured credential, as Microsoft's libraries do: an application
-//! secret, a federated token file, an App Service identity endpoint, the instance metadata service. For Google, it asks
-//! the machine's metadata server. A pure function builds the request; `http` sends it. Invariants: a token is fetched
-//! for each new connection and never stored. No message contains a request or a response.
+//! For Azure (Entra ID), driftless uses the first of these that is configured, as Microsoft's libraries do: an
+//! application secret, a federated token file, an App Service identity endpoint, the instance metadata service. For
+//! Google, it asks the machine's metadata server. Invariants: driftless fetches a token for each new connection, and
+//! never stores it. No error message contains a request or a response.
 
 use serde::Deserialize;
 

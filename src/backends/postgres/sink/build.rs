@@ -26,7 +26,7 @@ use crate::backends::postgres::{audit, ddl};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Finding, Layout, Table};
 
-/// Returns the names of the tables in which copied data is missing: see [`crate::sink::Sink::lost`].
+/// Returns the tables that were dropped, or that got a column without its values: see [`crate::sink::Sink::lost`].
 ///
 /// # Errors
 /// Connection errors.
@@ -146,9 +146,9 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
     (!columns.is_empty()).then(|| Finding::warning(what, advice))
 }
 
-/// Returns an error finding if the table has a unique index besides its key. A topic with several partitions keeps
-/// changes in order only per key. Suppose that a unique value moves from row A to row B. The change of B could then
-/// arrive first, and violate the index.
+/// Returns an error finding if the table has a unique index besides its key. Such a table needs all changes in order,
+/// but a source with several partitions (a topic) orders them only per key. If a unique value moves from row A to row
+/// B, the change of B could arrive first and violate the index.
 fn needs_total_order(shape: &Shape) -> Option<Finding> {
     let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
     let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
@@ -354,9 +354,8 @@ pub async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<
     Ok(())
 }
 
-/// Returns the name of the constraint or index that the server could not build because two rows conflict. Returns
-/// `None` for any other error. Also returns `None` if the index is the table's key, because the stream cannot continue
-/// without that index.
+/// If `error` says that two rows violate a constraint or index, returns the name of that constraint or index. Returns
+/// `None` for any other error, and if the rows violate the table's key: the stream cannot continue without the key.
 ///
 /// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
 /// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.

@@ -6,9 +6,9 @@
 //! 3. End the database session of the lane's previous owner.
 //! 4. Raise the lane's epoch.
 //!
-//! Invariants: a refused claim disturbs no other process. When a claim returns, the previous owner's last commit has
-//! either landed and is in the record, or will never land. A second stream cannot claim a Teleport table that another
-//! stream writes to, unless [`Claim::foreign`] is set.
+//! Invariants: a refused claim disturbs no other process. When a claim returns, the previous owner's last commit is
+//! either in the lane's record or can no longer succeed. Only one stream may write to a Teleport table, unless
+//! [`Claim::foreign`] is set.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -103,7 +103,7 @@ struct LaneRow {
     epoch: i64,
     number: i64,
     open: bool,
-    /// Whether the row records the database session of a process that has claimed the lane.
+    /// Whether the row names the database session of the lane's previous owner.
     has_session: bool,
 }
 
@@ -212,8 +212,8 @@ async fn change_lane_count(client: &Client, claim: &Claim, record: &StreamRecord
     Ok(frontier)
 }
 
-/// Records the claim under the new epoch. Returns whether the destination already held data from elsewhere when the
-/// stream was first claimed.
+/// Records the claim under the new epoch. Returns whether the destination held data from elsewhere at the stream's
+/// first claim, see [`Claim::foreign`].
 async fn record_claim(client: &Client, claim: &Claim, epoch: i64) -> Result<bool, tokio_postgres::Error> {
     let (stream, scope) = (claim.stream.as_str(), &claim.scope);
     let (lane, lanes) = (i32::from(claim.lane), i32::from(scope.lanes));

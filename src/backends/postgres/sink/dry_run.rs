@@ -27,7 +27,7 @@ const ADVICE: &str = "create what is missing in the destination, or load the sou
 /// refuses.
 ///
 /// # Errors
-/// Transient errors, and errors of the statements around the creation, such as `begin` and `rollback`.
+/// Any transient error. Also any error of a helper statement, such as `begin` or `rollback`.
 pub async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {

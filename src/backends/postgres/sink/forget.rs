@@ -1,8 +1,8 @@
 //! Removes the records of a stream that has ended permanently.
 //!
-//! Invariant: [`forget`] takes the same locks as a claim, and removes nothing if a lane was claimed since the caller
-//! read the records. If no other stream is left, it also drops schema `driftless`. It keeps the schema if this role
-//! could not create it again, as when an administrator created it.
+//! Invariant: [`forget`] takes the same locks as a claim. It removes nothing if a lane was claimed after the caller
+//! read the records. If no other stream is left, it also drops schema `driftless`, but only if driftless' database role
+//! could create the schema again.
 
 use tokio_postgres::Client;
 

@@ -1,8 +1,8 @@
-//! Sends heartbeats, which show that a lane's owner is alive while it stages a huge transaction or waits for a slow
-//! commit.
+//! Sends heartbeats. They show that a lane's owner is alive while the owner writes a huge transaction in stages, or
+//! waits for a slow commit.
 //!
-//! During that time the lane's row shows no progress, because the row is updated in the transaction that is still open.
-//! So a second session updates a separate heartbeat row.
+//! The owner updates the lane's row in that same open transaction, so other processes see no progress there. Therefore
+//! a second session updates a separate heartbeat row.
 //!
 //! Invariant: heartbeats never block commits or claims, and are never blocked by them. Commits, staged or not, never
 //! touch heartbeat rows. Each epoch has its own row, so a claim *adds* a row and need not update the previous owner's.

@@ -1,8 +1,8 @@
 //! Finds the indexes and unique constraints that only the source's table has, or only the destination's.
 //!
-//! If only the destination has a unique constraint, it may refuse rows that the source holds. To find out whether there
-//! are such rows, driftless would have to read them all, so `check` names the constraint instead. If only the source
-//! has an index, queries are slow after a failover.
+//! A unique constraint that only the destination has may refuse rows of the source. Finding such rows would mean
+//! reading the whole table, so `driftless check` just warns about the constraint. An index that only the source has is
+//! missing after a failover, which makes queries slow.
 
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
@@ -17,8 +17,8 @@ const INDEXES: &str = "\
     from pg_index i join pg_class c on c.oid = i.indexrelid left join pg_constraint k on k.conindid = c.oid and k.contype in ('p', 'u', 'x') \
     where i.indrelid = $1 and i.indisready order by 1";
 
-/// Returns one finding for each unique constraint that only the destination has, and one for all indexes that the
-/// destination lacks.
+/// Returns a warning for each unique constraint that only the destination has. If the destination lacks indexes, one
+/// more warning lists them all.
 ///
 /// # Errors
 /// Connection errors.
@@ -64,8 +64,8 @@ fn lacking(shape: &Shape, found: &[(String, String, bool)]) -> Option<(String, S
     (!names.is_empty()).then(|| (names.join(", "), statements.join("; ")))
 }
 
-/// Returns the part of a definition that says what is indexed, and in which rows. This part is the same for a
-/// constraint and its index.
+/// Returns a definition's column list and any text after it: `(email)` for `UNIQUE (email)`. This part is the same for
+/// a constraint and its index.
 fn elements(definition: &str) -> &str {
     let rest = definition.split_once(" USING ").map_or(definition, |(_, rest)| rest);
     rest.find('(').and_then(|begin| rest.get(begin..)).unwrap_or(rest)

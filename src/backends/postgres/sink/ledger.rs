@@ -8,7 +8,7 @@
 //! | `made_table` | table that driftless created | whether its keys and indexes are built |
 //! | `beat` | lane and epoch | heartbeats of the owner while no commit lands, see [`super::heartbeat`] |
 //!
-//! A lane with `open` false has no owner. It waits for its first claim after a change of the number of lanes.
+//! If `open` is false, the lane has no owner: the number of lanes has changed, and no process has claimed it since.
 
 use tokio_postgres::Client;
 
@@ -43,8 +43,8 @@ const PRESENT: &str = "\
 /// full`, keeps our tables locked for longer than this `lock_timeout`.
 const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
-/// Returns whether the tables for the records of streams exist, and whether the table of heartbeats exists. Earlier
-/// releases did not create the table of heartbeats; the next claim does.
+/// Returns two flags: whether the tables with the streams' records exist, and whether the heartbeat table exists.
+/// Earlier releases had no heartbeat table; the next claim creates it.
 async fn present(client: &Client) -> Result<(bool, bool)> {
     let row = client.query_one(PRESENT, &[]).await;
     let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;

@@ -21,7 +21,7 @@ const TAKE: &str = "\
     insert into driftless.position as p (stream, lane, partition, position) values ('!held', 0, $1, $2) \
     on conflict (stream, lane, partition) do update set position = excluded.position \
     where p.position = excluded.position or not exists (select from driftless.stream s where s.name = p.position)";
-/// Finds another stream that owns the table, or a stream of an earlier release, whose table is unknown.
+/// Finds streams other than `$2` that own table `$1`, or may own it: earlier releases did not record the table.
 const NEIGHBOUR: &str = "\
     select s.name from driftless.stream s left join driftless.position p on p.stream = '!held' and p.position = s.name \
     where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1)";
@@ -48,8 +48,8 @@ pub async fn take_table(session: &Session, claim: &Claim, has_record: bool) -> R
     Ok(true)
 }
 
-/// Fails if another stream already writes to the table `kv`. Sibling streams, which read different partitions of one
-/// topic, may share the table. Schema `driftless` and its tables must exist.
+/// Fails if another stream already writes to the table `kv`. Exception: sibling streams may share the table. They
+/// belong to one pipeline, and read different partitions of a topic. Schema `driftless` and its tables must exist.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.

@@ -16,7 +16,7 @@ const VERSION: i32 = 2;
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 
 /// Adds a mark to the checkpoint of every lane in the Teleport layout. The mark says that the table `kv` was replaced
-/// and its items are gone. Lanes that write to a `kv` in another schema get the mark too, and do a needless resync.
+/// and its items are gone. If a lane writes to a `kv` in another schema, it gets the mark too, and resyncs needlessly.
 const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
     select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
     on conflict do nothing";

@@ -1,8 +1,8 @@
 //! Reads rows from `COPY … TO STDOUT (FORMAT binary)`.
 //!
-//! The manual's page on COPY describes the format: a signature, flags and an extension, then the rows, then a count of
-//! -1. A row is a field count (i16) and its fields. A field is a length (i32, -1 for null) and that many bytes. A
-//! message may end within a row.
+//! PostgreSQL's manual describes the format under COPY: a header (signature, flags, extension area), the rows, and -1
+//! as the end mark. A row is a field count (i16) and the fields. A field is a length (i32, -1 for null) and that many
+//! bytes. A row may span several messages from the server.
 
 use std::pin::Pin;
 

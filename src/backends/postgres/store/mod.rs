@@ -1,9 +1,9 @@
 //! The [`Store`] of PostgreSQL: reads the current rows of tables.
 //!
-//! Usually a page is read with `COPY … TO STDOUT` in binary framing, and goes straight into the batch. There are two
-//! kinds of store:
+//! The store usually reads a page of rows with `COPY … TO STDOUT (FORMAT binary)`, straight into the batch. There are
+//! two kinds of store:
 //! - A live store reads each page with its own statement. So a page shows the rows as they are at the time of the call.
-//!   If no index serves the order of keys, the server sorts the keys once for many pages, see `run`.
+//!   If no index has the scan's order, the server sorts the keys once for many pages, see module `run`.
 //! - A frozen store reads in an exported snapshot, where nothing changes. So it keeps one statement per range open
 //!   between pages, and reads as fast as the server can send.
 //!
@@ -52,11 +52,11 @@ use tables::missing;
 /// LIMIT: sessions in a store's pool: one for each open COPY statement, and two for everything else. Each [`Run`] opens
 /// one more session, outside the pool.
 const SESSIONS: usize = MAX_READERS + 2;
-/// LIMIT: pages (8 KiB each) to sample for each range. The sampled keys say where to cut a table into ranges; a few
-/// hundred rows are precise enough.
+/// LIMIT: disk pages (8 KiB each) to sample per range. The store cuts a table into ranges at sampled keys. A few
+/// hundred sampled rows per range are precise enough.
 const SAMPLE: u64 = 16;
-/// LIMIT: when a page is full, the store reads and drops up to this many remaining bytes of the server's answer. The
-/// session can then be used again. Aborting the statement would end the session.
+/// LIMIT: bytes of the server's answer that the store reads and discards after a page is full. Reading the answer to
+/// its end keeps the session usable. If more bytes remain, the store ends the session.
 const MAX_SKIPPED: usize = 1 << 20;
 /// A table with fewer bytes than this is one range.
 const SMALL: u64 = 4 << 20;
@@ -80,7 +80,7 @@ pub struct PgStore {
     view: View,
     /// If set, the store reads only tables of this publication.
     publication: Option<String>,
-    /// The tables that cannot be copied, as last written to the log.
+    /// The most recently logged list of tables that cannot be copied.
     left_out: Mutex<Vec<Refusal>>,
     plans: Mutex<HashMap<String, Arc<Plan>>>,
     /// Open COPY statements, by range. Only used if the store reads in a snapshot.
@@ -184,8 +184,8 @@ impl PgStore {
         Ok(loaded)
     }
 
-    /// Logs the tables that cannot be copied, whenever this list changes. If a stream follows the source, the stream
-    /// reports them instead.
+    /// Logs the tables that cannot be copied, unless the list is the same as last time. Not called if a stream follows
+    /// the source, because the stream reports these tables itself.
     fn log_left_out(&self, refused: &[Refusal]) {
         let mut logged = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
         if *logged != *refused {
@@ -372,8 +372,8 @@ impl PgStore {
     /// Waits until every transaction that is now open has ended.
     ///
     /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
-    /// transactions. A snapshot's list of open transactions is incomplete: it omits every transaction that is newer
-    /// than the newest *ended* one.
+    /// transactions. A snapshot would not show them all: its list stops at the highest transaction id that has already
+    /// *ended*.
     async fn wait_for_open_transactions(&self) -> Result<()> {
         // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
         const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));

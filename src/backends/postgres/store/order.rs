@@ -1,13 +1,13 @@
 //! Decides in which order a table is scanned, and encodes the cursor that says how far a scan has come.
 //!
-//! A cursor is the key columns of a row, one after the other. Each column can be turned back into an SQL literal. The
-//! engine compares cursors as bytes, so a scan must return its rows in the byte order of their cursors:
+//! A cursor holds the values of a row's key columns, concatenated. Each value can be turned back into an SQL literal.
+//! The engine compares cursors as bytes, so a scan must return its rows in the byte order of their cursors:
 //! - For `bytea`, `uuid` and text of collation `C`, the binary form already sorts like PostgreSQL's index.
 //! - For numbers and instants, the binary form sorts like the index once its sign bit is flipped.
 //! - Other types are scanned in the byte order of their text form. No index has that order, so the server sorts.
 //!
-//! In a key of several columns, a value of variable length ends with `00 01`, and each zero byte in it is followed by
-//! `FF`. So no value is the prefix of another. The last column is stored unchanged.
+//! In a key of several columns, a value of variable length ends with `00 01`, and a zero byte within the value becomes
+//! `00 FF`. So no encoded value is a prefix of another. The last column needs neither an end mark nor escaping.
 
 use crate::error::{Error, Result};
 
@@ -101,8 +101,8 @@ impl Order {
         self.parts.iter().all(|part| part.form != Form::AsText)
     }
 
-    /// Returns the list for `order by`. It also serves as a select list: it gives the columns of the key in the form of
-    /// the cursor.
+    /// Returns the SQL expressions for `order by`, separated by commas. A query can also select these expressions, to
+    /// get the values from which [`Order::cursor_of_all`] builds a cursor.
     pub fn by(&self) -> String {
         let expressions: Vec<_> = self.parts.iter().map(|part| part.expression.as_str()).collect();
         expressions.join(", ")
@@ -121,8 +121,8 @@ impl Order {
         Ok(format!("({}) {operator} ({})", self.by(), self.literals(cursor)?.join(", ")))
     }
 
-    /// Appends the cursor of a row to `out`. `field(i)` returns field `i` of the row. The body's fields come first, and
-    /// `columns` is their number. The fields of [`Order::extras`] follow.
+    /// Appends the cursor of a row to `out`. `field(i)` returns field `i` of the row. The first `columns` fields are
+    /// the row's body. The fields of [`Order::extras`] follow.
     ///
     /// # Errors
     /// Corrupt if a column of the key is null, missing, or of the wrong length.

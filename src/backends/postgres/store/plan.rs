@@ -91,9 +91,8 @@ impl Plan {
         }
     }
 
-    /// Whether this plan reads all columns that `table` has. `table` may come from another store. If the answer is
-    /// false, the caller reloads the plan. A second call with the same `table` always returns true, to prevent repeated
-    /// reloads.
+    /// Whether this plan reads every column of `table`, whose definition may come from another store. If not, the
+    /// caller reloads the plan. To prevent repeated reloads, a second call in a row with the same `table` returns true.
     pub fn serves(&self, table: &Arc<Table>) -> Result<bool> {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
@@ -168,9 +167,9 @@ impl Plan {
     /// Returns the statement that looks up rows by their keys, and the types of its parameters (one array per key
     /// column).
     ///
-    /// With `in_order`, rows come in the order of the given keys, and an extra last column holds the key's index,
-    /// counted from one. The server then converts the columns only after sorting, row by row. So if the caller stops
-    /// early, the server does not fetch the long values of the remaining rows.
+    /// With `in_order`, rows come in the order of the given keys. An extra last column holds the number of the row's
+    /// key, counted from 1. The server sorts first, and only then reads each row's large values. So a caller that stops
+    /// early spares the server the large values of the remaining rows.
     pub fn get(&self, in_order: bool) -> (String, Vec<Type>) {
         let (mut parameters, mut names, mut conditions, mut types) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, column) in self.key_columns().enumerate() {
@@ -266,8 +265,8 @@ pub fn field(row: &Row, column: usize) -> Option<&[u8]> {
     row.try_get::<_, Option<RawValue<'_>>>(column).ok().flatten().map(|value| value.0)
 }
 
-/// Returns the SQL that selects a column as text or binary, with a type that the driver knows. For an unknown type, the
-/// driver would query the catalog on the same session. That query would wait behind the unread rows: a deadlock.
+/// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
+/// any other type in the catalog, on the same session. That lookup would wait for the unread rows: a deadlock.
 fn select(column: &Column) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),

@@ -5,12 +5,12 @@
 //! server sorts all remaining keys once, without their rows, and keeps them in an SQL cursor. These sorted keys are a
 //! *run*. Each page takes the next keys from the run, and looks up their current rows.
 //!
-//! Invariant: a run belongs to one scan. A run lacks the keys that were added after it began. The stream delivers the
-//! rows of those keys, but only to a caller that was already following it when the run began. So a new scan, or a scan
-//! that continues from another position, never reuses a run.
+//! Invariant: a run belongs to one scan. A run lacks the rows that were inserted after the sort. The change stream
+//! delivers these rows, but only to a caller that was following the stream at the time of the sort. So a new scan, or a
+//! scan that continues from another position, never reuses a run.
 //!
-//! The SQL cursor is declared `with hold`: its keys are in memory and files of its session. Between pages it needs no
-//! lock, and no snapshot that would keep the server from removing dead rows.
+//! The SQL cursor is declared `with hold`, so the server stores the keys in the session's memory and files. Between
+//! pages, the cursor holds no lock and no snapshot. A snapshot would keep the server from removing dead rows.
 
 use futures_util::TryStreamExt;
 
@@ -81,7 +81,7 @@ impl Run {
 }
 
 impl PgStore {
-    /// Reads the second or a later page of a table whose scan order no index serves.
+    /// Reads a page by using a [`Run`]. If no index has the scan's order, all pages but the first are read this way.
     pub(super) async fn page_of_run(
         &self,
         range: &Range,

@@ -1,8 +1,8 @@
 //! Selects the tables of a source that a store reads.
 //!
-//! Invariant: if a stream follows the source, the store reads only tables that the stream covers. Any other table would
-//! be copied once, and silently become outdated with its next change. The result also lists the tables that cannot be
-//! replicated, so that the caller can report them.
+//! Invariant: if a stream follows the source, the store reads only tables that the stream covers. driftless would copy
+//! any other table once and never update it, so the copy would silently become outdated. The tables that cannot be
+//! replicated are returned separately, so that the caller can report them.
 
 use tokio_postgres::Client;
 
@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 use crate::model::Table;
 
 /// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
-/// The result then has only published tables. If the publication does not exist yet, the result has the tables that
-/// could be published.
+/// The result then contains only published tables or, if the publication does not exist yet, the tables that could be
+/// published.
 ///
 /// # Errors
 /// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.

@@ -26,9 +26,9 @@ pub(super) struct Assembler {
     ordinal: u64,
     /// The commit time of the open transaction, if there is one.
     open: Option<Micros>,
-    /// Whether the stream resumes within a transaction, whose first changes the sink already has. If so, no mark is set
-    /// until that transaction ends. A new mark would renumber the transaction's changes, and the sink would get the
-    /// first ones again.
+    /// Whether the stream resumes in the middle of a transaction. The sink already has the transaction's first changes,
+    /// and their positions count from the last mark. A new mark would give them new positions, so the sink would get
+    /// them again. Therefore the assembler sets no mark until the transaction ends.
     resumes_mid_transaction: bool,
     /// New values of sequences. They go into the batch before the next mark, as rows of `sequence_table`.
     sequences: SinkSequences,

@@ -15,8 +15,8 @@ use crate::backends::postgres::wire::Lsn;
 use crate::error::{Error, Result};
 use crate::source::Fut;
 
-/// LIMIT: how long to wait for the commit of a schema change. The wait needs a limit: if driftless is a synchronous
-/// standby, that commit waits for driftless.
+/// LIMIT: how long to wait until a schema change is visible in the catalog. If driftless is a synchronous standby, the
+/// change's commit waits for driftless in turn. Without a limit, that would be a deadlock.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// LIMIT: pause between two checks of the locks on a table.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Reads the source's catalog for the stream.
 pub(super) struct Catalog {
     session: Arc<SharedSession>,
-    /// The unfinished query for a table's definition, with the table's OID. The caller stops waiting after a second,
-    /// but a distant server may need longer. So the next call continues this query instead of starting a new one.
+    /// The unfinished query for a table's definition, with the table's OID. A caller may cancel its call before a
+    /// distant server has answered. The next call then continues this query instead of starting a new one.
     pending: Mutex<Option<(u32, Fut<'static, Option<Shape>>)>>,
     /// Which tables of the stream to replicate.
     scope: Scope,

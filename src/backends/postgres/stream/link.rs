@@ -46,7 +46,7 @@ struct State {
     abort_reason: Option<(Fault, String)>,
     /// The position up to which the server may forget everything.
     released: Lsn,
-    /// The highest position that `Source::head` has returned. Its caller may be waiting for the tail to reach it.
+    /// The highest position that `Source::head` has returned. A caller may be waiting until the tail gets there.
     awaited: Lsn,
     /// The position that the tail has reached.
     reached: Lsn,
@@ -69,9 +69,8 @@ impl Link {
 
     // The receiver's side.
 
-    /// Hands the whole frames at the beginning of `buf` to the tail, if the tail waits for them or the buffer is
-    /// `full`. `whole` is the length of these frames; `buf` keeps the bytes after them. Returns false if nothing was
-    /// handed over.
+    /// Hands the first `whole` bytes of `buf`, which are complete frames, to the tail. `buf` keeps the rest. Does so
+    /// only if the queue has room, and either the tail is waiting or `buf` is `full`. Returns whether it did.
     pub(super) fn offer(&self, buf: &mut Vec<u8>, whole: usize, full: bool) -> bool {
         let mut state = self.state();
         let room = state.full.is_empty() || state.waiting + whole <= WAITING;

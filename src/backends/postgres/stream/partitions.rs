@@ -1,9 +1,9 @@
 //! Finds partitions that were attached or removed together with their rows. The stream does not report that.
 //!
 //! The stream reports each change in a partition as a change of the root table. A newly attached partition may already
-//! hold rows, which the replica lacks: that is a gap. A dropped or detached partition takes its rows with it, so the
-//! replica keeps too many. driftless only logs that: applications drop old partitions every day, and a gap would make
-//! driftless compare all tables each time.
+//! hold rows, which the replica lacks: that is a gap. If a partition is dropped or detached, its rows stay in the
+//! replica. driftless only logs a warning then. Applications drop old partitions every day, and treating that as a gap
+//! would make driftless compare all tables each time.
 //!
 //! Invariant: the stream brings all rows that were written after the partition was attached. So a table that was
 //! created as a partition, or was attached empty, causes no gap. That is true even if it holds rows by the time
@@ -37,9 +37,9 @@ pub(super) async fn read(client: &Client, tables: &[Shape]) -> Result<Partitions
     read.await.map_err(|error| translate(&error, ATTEMPT))
 }
 
-/// Returns the tables to which partitions with rows were attached. `known` lists the partitions that existed at the
-/// last pin, or were attached empty since then. If `known` is `None`, the function only fills it with the current
-/// partitions.
+/// Returns the tables that have gained a partition that already held rows. `known` lists the partitions that existed at
+/// the last pin, or were attached empty since then; the function updates it. If `known` is `None`, sets it to the
+/// current partitions and returns no tables.
 pub(super) async fn diff(client: &Client, tables: &[Shape], known: &mut Option<Partitions>) -> Result<Vec<TableName>> {
     let now = read(client, tables).await?;
     let Some(known) = known else {
@@ -79,9 +79,9 @@ pub(super) async fn diff(client: &Client, tables: &[Shape], known: &mut Option<P
 
 /// Whether a partition held rows before it was attached to its root.
 ///
-/// PostgreSQL records which transaction and command wrote each row, also in the catalog. `pg_inherits` has one row for
-/// each level between the partition and its root. The newest of these rows shows when the partition was attached. Any
-/// row in the partition that is older was there before.
+/// PostgreSQL records which transaction and command wrote each row, including catalog rows. `pg_inherits` has one entry
+/// for each level between the partition and its root. The newest entry shows when the partition was attached. If a row
+/// of the partition is older than that entry, the row was there before.
 async fn brought_rows(client: &Client, partition: u32) -> Result<bool> {
     let sql = "select n.nspname::text, c.relname::text, coalesce(pg_catalog.pg_relation_size(c.oid), 0) > 0, \
            pg_catalog.has_schema_privilege(n.oid, 'usage') and pg_catalog.has_table_privilege(c.oid, 'select'), \

@@ -1,9 +1,9 @@
-//! Owns a replication connection in a task, which reads from the server, answers it, and ends with the connection.
+//! The receiver: a task that owns a replication connection. It reads the server's messages and sends status reports.
 //!
 //! Invariant: the receiver reports to the server in time, whatever the tail does. If the tail takes no frames, the
-//! receiver stops reading, but not reporting. The receiver only finds the ends of frames, and recognizes keepalives and
-//! errors. It deliberately parses no message of the output plugin. It reports as durable only the position that the
-//! tail has released, never a position that it merely received.
+//! receiver stops reading but keeps reporting. The receiver only finds the ends of frames, and recognizes keepalives
+//! and errors. It parses no message of the output plugin. It tells the server that a position is durable only after the
+//! tail has released that position.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -51,9 +51,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// LIMIT: how long to wait for an orderly end of the connection. Only a server that is busy decoding needs longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After this many reads in quick succession, the receiver pauses before each read, until a read brings less than
-/// [`SMALL_READ`]. Under load the server sends each row in a packet of its own, and one read per packet would cost more
-/// than all other work. The pause lets packets accumulate.
+/// After this many reads in quick succession, the receiver pauses before each read, so that packets accumulate. Under
+/// load the server sends one packet per row, and one read per packet would cost more than all other work. The pauses
+/// end when a read returns less than [`SMALL_READ`].
 const BURST_READS: u32 = 64;
 /// LIMIT: the pause before a read. It delays a change by no more than this. The runtime's timer cannot pause for less.
 const READ_PAUSE: Duration = Duration::from_millis(1);
@@ -250,7 +250,7 @@ impl<T: Io> Receiver<T> {
         }
     }
 
-    /// Examines the frames that are complete by now: positions, requests for an answer, errors.
+    /// Scans the newly completed frames. Records the server's position and its requests for a reply; fails at an error.
     fn scan_frames(&mut self) -> Result<(), End> {
         loop {
             let rest = self.buf.get(self.whole..).unwrap_or_default();
@@ -286,8 +286,8 @@ impl<T: Io> Receiver<T> {
         }
     }
 
-    /// Sends the server a status report if one is due: the server has asked for it, a position was released, the
-    /// interval has passed, or driftless needs the server's position.
+    /// Sends a status report if the server has asked for one, the tail has released a position, the report interval has
+    /// passed, or driftless needs the server's position. Fails if the server has been silent for too long.
     async fn report(&mut self, now: Instant, reading: bool) -> Result<()> {
         if reading && now.duration_since(self.last_read) > self.plan.silence_timeout() {
             let seconds = self.plan.silence_timeout().as_secs_f32();

@@ -7,7 +7,7 @@
 //! - A changed key stops the stream with an error. The sink still uses the old key, and could overwrite one row with
 //!   another. A column that was dropped, renamed or given another type also stops the stream.
 //! - A table that has lost its key leaves the stream; the others continue.
-//! - A renamed table causes a gap, which a resync corrects. So does a column whose values are missing in the stream.
+//! - A renamed table causes a gap, which a resync corrects. A column whose values the stream lacks also causes a gap.
 //!
 //! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
 //! compares the destination's tables with the source's.
@@ -37,8 +37,8 @@ pub(super) trait Definitions: Send + Sync {
     /// Takes the table `oid`, which has lost its key, out of the publication.
     ///
     /// # Errors
-    /// PositionLost if the table is still published because it has a key again. Refused if only an operator can take it
-    /// out.
+    /// PositionLost if the table has a key again by now, and so stays published. Refused if only an operator can remove
+    /// the table from the publication.
     fn withdraw(&self, oid: u32) -> Fut<'_, ()>;
     /// Returns a type's name as `format_type` prints it.
     fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String>;
@@ -172,8 +172,8 @@ async fn current_shape(oid: u32, definitions: &dyn Definitions) -> Result<Option
     definitions.shape(oid).await.or_else(|error| if error.fault() == Fault::Config { Ok(None) } else { Err(error) })
 }
 
-/// Returns the schema and name under which the sink knows a table. The sink uses the names that were valid at the
-/// source when the stream was opened. `relation` may have an older name, if it describes changes from before a rename.
+/// Returns the schema and name under which the sink knows a table. That is the name that the table had at the source
+/// when the stream was opened. `relation` may have an older name, if it describes changes from before a rename.
 ///
 /// # Errors
 /// PositionLost if the table was renamed since the stream was opened.

@@ -8,8 +8,8 @@
 //!
 //! The tail adds new values to the batch right before the next mark, as rows of the table [`sequence::TABLE`].
 //!
-//! A sequence is set at least [`MIN_STEPS`] steps beyond the known value. A PostgreSQL standby is ahead in the same
-//! way, because a primary may return that many values without logging them.
+//! driftless sets the sink's sequence at least [`MIN_STEPS`] steps beyond the source's last known value. A PostgreSQL
+//! standby's sequences are ahead too, because the primary logs that many values in advance.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -73,7 +73,7 @@ fn beyond(value: i64, other: i64, increment: i64) -> i64 {
     if increment < 0 { other.saturating_sub(value) } else { value.saturating_sub(other) }
 }
 
-/// The values of the sink's sequences, including those that the tail has not yet put into a batch.
+/// The value that each of the sink's sequences must get. `pending` holds the values that are not yet in a batch.
 #[derive(Default)]
 pub(super) struct SinkSequences {
     known: hashbrown::HashMap<String, i64, foldhash::fast::RandomState>,
@@ -95,8 +95,8 @@ impl SinkSequences {
         self.set(&serial.name, ahead);
     }
 
-    /// Updates the sink's sequences from `values`, which were read at the source. Moves a sequence back only if
-    /// `is_newest` is set, which means that the values are newer than all rows in the stream so far.
+    /// Updates the sink's sequences from `values`, which were read at the source. Usually only advances a sequence. If
+    /// the values are newer than all rows streamed so far (`is_newest`), may also move a sequence back.
     pub(super) fn read(&mut self, values: &[Reading], is_newest: bool) {
         for read in values {
             let known = self.known.get(&read.name).copied();

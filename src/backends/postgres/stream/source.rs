@@ -29,7 +29,7 @@ use crate::source::{Fut, Source, Tail};
 /// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
 /// After this wait, driftless asks the server whether the slot is still in use.
 const LAST_STREAM: Duration = Duration::from_secs(5);
-/// LIMIT: one change may take a quarter of `memory`, as documented.
+/// LIMIT: one change may use the setting `memory` divided by this number, within the bounds of [`FRAME`].
 const CHANGE_SHARE: usize = 4;
 /// LIMIT: the maximum size of one change depends on `memory`, but always lies between these two values. Rows up to 1
 /// MiB are common, and PostgreSQL accepts no row above 1 GiB.
@@ -44,7 +44,7 @@ pub struct PostgresSource {
     client: tokio::sync::Mutex<Option<(Client, HeadTracker)>>,
     /// The server's identity, as the last connection reported it.
     identity: Mutex<Option<Identity>>,
-    /// Up to this position, the server sends each transaction only after its end, see [`PostgresSource::may_stream`].
+    /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
     watch: Watch,
 }
@@ -243,7 +243,7 @@ async fn sender_timeout(conn: &mut ReplicationConn) -> Result<Duration> {
     millis.map_err(|_| Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number"))
 }
 
-/// Reads a server setting in its own unit; empty if the server has no such setting.
+/// Returns a setting's value as `pg_settings` shows it, without a unit; empty if the server has no such setting.
 async fn setting(conn: &mut ReplicationConn, name: &str) -> Result<String> {
     let sql = format!("select setting from pg_catalog.pg_settings where name = '{name}'");
     let rows = conn.simple_query(&sql).await.map_err(|error| error.during(format!("ask PostgreSQL for {name}")))?;

@@ -104,7 +104,7 @@ impl Spool {
         Ok(Some(block))
     }
 
-    /// Ends the writing. Returns a reader for the changes, from the first on.
+    /// Finishes writing. Returns a reader that starts at the first change.
     pub(super) async fn read_back(&mut self) -> Result<Playback> {
         self.finish_write().await?;
         self.spare = Vec::new();
@@ -166,8 +166,7 @@ impl Playback {
         Ok(true)
     }
 
-    /// Starts to read the next block, if there is one. Does nothing while another read is in progress: `file` is then
-    /// `None`.
+    /// Starts to read the next block, if there is one. Does nothing while another read is in progress.
     fn request_block(&mut self) {
         let (at, left) = (self.at, self.spool.written - self.at);
         let Some(file) = self.spool.file.take_if(|_| left > 0) else { return };

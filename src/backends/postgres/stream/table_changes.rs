@@ -1,12 +1,12 @@
-//! Finds tables whose changes should be in the stream but are not. Such a table may have been created after the
-//! stream's pin, or published by hand. Or it may have left the stream, because the table or the publication was
-//! dropped, recreated or altered. The server does not always report these events.
+//! Finds tables whose changes should be in the stream but are not. For example, a table was created after the stream's
+//! pin, or an operator published it by hand. Or the table or the publication was dropped, recreated or altered. The
+//! server does not always report these events.
 //!
 //! driftless compares the catalog with the tables of the last pin to decide whether the stream must end. Invariants:
 //! - A new table ends the stream only if the next pin can add it. A pin cannot add a table that another role owns.
-//! - If an operator must act, driftless reports what to do. The stream continues, also after a restart.
-//! - If changes of a table may be missing, the stream ends at once, even if an operator must act. The server does not
-//!   report such a loss, and a silent stream looks like a quiet source.
+//! - If only an operator can add a table, driftless reports what to do. The stream continues, even after a restart.
+//! - If changes of a table may be missing, the stream ends at once, even if only an operator can fix the cause. The
+//!   server does not report such a loss, so the table would just look idle.
 //! - A renamed table also ends the stream. driftless recognizes the table by its object id.
 //! - A published table that can no longer be replicated is an error, because the stream still brings its changes.
 
@@ -46,8 +46,8 @@ impl TableState {
 /// The differences between the source's catalog now and at the last pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Differences {
-    /// Tables for which the stream lacks some changes: they were unpublished, altered, or published by hand and never
-    /// copied.
+    /// Tables whose copy may be incomplete. Such a table was removed from the publication, was altered, or was
+    /// published by hand and never copied.
     pub(super) incomplete: Vec<TableName>,
     /// Renamed tables: the old name, then the new one.
     pub(super) renamed: Vec<(TableName, TableName)>,
@@ -74,8 +74,8 @@ struct Facts<'a> {
     state: State,
     /// Published tables without a key. The server refuses updates of them.
     broken: Vec<TableName>,
-    /// Unpublished tables, each with its parts (itself or its partitions) that lack a key. If they were published, the
-    /// server would refuse updates of those parts.
+    /// Unpublished tables that lack a key, or whose partitions do. Each value lists the relations without a key. If
+    /// driftless published such a table, the server would refuse updates of these relations.
     keyless: BTreeMap<TableName, Vec<TableName>>,
     /// Unpublished tables that the role may not add to the publication.
     foreign: BTreeSet<TableName>,
@@ -283,7 +283,7 @@ fn list<'a>(tables: impl Iterator<Item = &'a TableName>) -> String {
     tables.map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether the role has the rights of the owners of the publication and of all `tables`.
+/// Whether the role may add `tables` to the publication. It needs the owner's rights to the publication and each table.
 async fn may_add(client: &Client, publication: &str, tables: &BTreeSet<TableName>) -> Result<bool> {
     let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
     let sql = "select coalesce((select pg_catalog.pg_has_role(pubowner, 'USAGE') from pg_catalog.pg_publication \

@@ -1,8 +1,8 @@
 //! Follows a PostgreSQL source: takes frames from the receiver, returns batches.
 //!
-//! Invariants: a batch is returned when it is full or when no more frames have arrived, so no complete transaction
-//! waits for the next one. A batch without changes is returned at most a few times a second, unless a caller waits for
-//! its position. `next` is cancel-safe: all its unfinished work is kept in `self`. Only the receiver uses the
+//! Invariants: the tail returns a batch as soon as it is full or no more frames have arrived. So a complete transaction
+//! never waits for the next transaction. The tail returns at most a few empty batches a second, unless a caller is
+//! waiting for a position. `next` is cancel-safe: `self` keeps all unfinished work. Only the receiver uses the
 //! replication connection; the tail only queries the catalog.
 
 use std::path::PathBuf;
@@ -27,14 +27,14 @@ use crate::model::{Batch, Checkpoint, PartitionId, Position};
 use crate::pool::Pool;
 use crate::source::{Fut, Tail};
 
-/// LIMIT: interval of batches that only say "nothing happened up to here", when no caller waits for them.
+/// LIMIT: shortest time between two empty batches, unless a caller is waiting for the tail to reach a position.
 const EMPTY_INTERVAL: Duration = Duration::from_millis(200);
-/// LIMIT: how long the tail delays a batch if the receiver is about to deliver more frames.
+/// LIMIT: how long the tail waits for frames that the receiver is about to hand over, before it returns a batch.
 const HANDOVER: Duration = Duration::from_millis(2);
 /// Estimated bytes that a batch needs for each change, besides the change's key and body.
 const CHANGE_COST: usize = 64;
-/// LIMIT: bytes that all spools together hold in memory before they write to disk. With more than 256 streamed
-/// transactions at a time, each spool may still hold 8 KiB.
+/// LIMIT: bytes that all spools together hold in memory before they write to disk. Each spool may always hold 8 KiB, so
+/// more than 256 open streamed transactions can exceed this limit.
 const SPOOLED_IN_MEMORY: usize = 2 << 20;
 
 /// The stream of one replication slot.
@@ -61,7 +61,7 @@ pub(super) struct PostgresTail {
     playback: Option<(Playback, Lsn)>,
     end: Option<Error>,
     last_empty: Option<Instant>,
-    /// The newest values of sequences, and the task that reads them.
+    /// The newest values of the source's sequences. The task `reader` updates them.
     sequences: LatestReading,
     reader: Option<JoinHandle<()>>,
 }

@@ -5,11 +5,11 @@
 //!
 //! - When the server keeps `max_retained` bytes of log for the slot, the task drops the slot, even if the sink still
 //!   needs it. The tail reports the error only after the slot is gone, so that no new stream starts from the old slot.
-//! - That limit is doubled in two cases. First, driftless writes the changes to a local journal, and the slot still
-//!   advances. Second, an old open transaction makes the server keep log that driftless has already read. Dropping the
-//!   slot would not help then, because a new slot would have to wait for that transaction too.
-//! - A server does not shut down until the sink has made all changes durable. So a sink that does not answer would
-//!   block the shutdown. To prevent that, the task ends the stream.
+//! - The limit doubles while driftless writes the changes to a local journal and the slot still advances.
+//! - The limit also doubles while an old open transaction makes the server keep log that driftless has already read.
+//!   Dropping the slot would not help, because a new slot would have to wait for that transaction too.
+//! - When the source's server shuts down, the task ends the stream. Otherwise the server would wait until the sink has
+//!   made all changes durable, and a sink that does not answer would block the shutdown.
 //! - If a table loses its key, the task removes the table from the publication within seconds. Otherwise the server
 //!   would keep refusing the application's updates to that table.
 //!
@@ -40,8 +40,8 @@ use crate::telemetry::names;
 /// LIMIT: how often the task checks the slot, with one short query. At 1 GB/s of log, the slot can exceed its limit by
 /// 10 GB.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// LIMIT: how often the task checks whether its session has ended. This delays a shutdown of the server by at most this
-/// long. The check sends nothing to the server.
+/// LIMIT: how often the task checks whether its database session has ended, the first sign of a server shutdown. The
+/// shutdown waits at most this long for the task to notice. The check sends nothing to the server.
 const TICK: Duration = Duration::from_millis(500);
 /// LIMIT: every third check of the slot also reads the catalog, so a new table is noticed within a minute.
 const ROUNDS_PER_TABLE_CHECK: u32 = 3;
@@ -66,8 +66,8 @@ enum Step {
 }
 
 impl Step {
-    /// Decides what to do: warn each time the slot passes half of the limit, and give up at the limit. `doubled`
-    /// prevents giving up. It means that the slot may now hold twice the limit, and has not reached that size.
+    /// Decides what to do: warn each time the slot passes half of the limit, and give up at the limit. If `doubled` is
+    /// set, does not give up: the limit is doubled, and the slot is still below the doubled limit.
     fn of(before: Retention, now: Retention, doubled: bool) -> Self {
         match (before, now) {
             (_, Retention::Full) if !doubled => Self::GiveUp,
@@ -84,8 +84,8 @@ struct LastCheck {
 }
 
 impl LastCheck {
-    /// Whether the slot may exceed `limit`, for a source that is read into a local journal. The slot must hold less
-    /// than twice the limit. A slot that was already at the limit at the last check must also have advanced since.
+    /// Whether the slot may exceed `limit` while driftless writes the changes to a local journal. The slot must hold
+    /// less than twice `limit`. If the slot was already full at the last check, it must also have advanced since.
     fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
         let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
         begins && state.retained.is_none_or(|retained| retained < limit.saturating_mul(2))
@@ -139,9 +139,9 @@ impl Watch {
         self.start();
     }
 
-    /// Records the tables and partitions of a pin, and starts the task. Exception: while an earlier stream still runs
-    /// (`is_streaming`), the recorded tables stay as they are. So if this pin added tables, the next check finds that
-    /// the earlier stream lacks them, and ends that stream.
+    /// Records the tables and partitions of a pin, and starts the task. If an earlier stream still runs
+    /// (`is_streaming`), keeps the record of that stream's tables instead. The next check then notices any table that
+    /// this pin has added, and ends the earlier stream.
     pub(super) async fn pinned(&self, tables: Tables, partitions: Partitions, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
         if !is_streaming || known.0.is_none() {
@@ -403,9 +403,9 @@ impl Shared {
         Ok(diff)
     }
 
-    /// Whether the stream may stop now, so that a new pin can add a table. A pin waits for all open transactions. If
-    /// they do not end soon, returns false until they have ended. Transactions that begin later are ignored, because a
-    /// busy server may always have one open.
+    /// Whether the stream may stop now, so that a new pin can add a table. A pin must wait for all open transactions.
+    /// If some stay open longer than [`PIN_WAIT`], this function returns false until those have ended. It ignores
+    /// transactions that begin later, because a busy server may always have one open.
     async fn may_pin(&self, client: &Client) -> Result<bool> {
         let awaited = *lock(&self.awaited);
         match awaited {

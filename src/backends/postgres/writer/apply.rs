@@ -39,7 +39,7 @@ pub enum Way {
 /// round trip.
 const COPY_ROWS: usize = 500;
 
-/// Selected columns of selected changes, as the input of a statement. The key columns come first, if `key` is set.
+/// The input rows of a statement: some columns of some changes. If `key` is set, the key columns come first.
 pub struct Projection<'a> {
     /// The changes.
     pub sorted: &'a Sorted<'a>,
@@ -223,9 +223,9 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Runs the query that `text` builds, over the changes in `input`. The query's first column must be a row number in
-    /// `input`, counted from 1. Returns each result row together with the index of its change in the commit. See
-    /// [`Sender::run`] for `columns` and `keys`.
+    /// Runs the query that `text` builds, with the changes in `input` as its input rows. Each result row must begin
+    /// with the number of an input row, counted from 1. Returns each result row together with the index of its change
+    /// in the commit. See [`Sender::run`] for `columns` and `keys`.
     pub async fn query_about(
         &mut self,
         input: &Projection<'_>,

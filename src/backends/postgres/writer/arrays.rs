@@ -92,8 +92,8 @@ impl Array {
         self.form.unwrap_or(unknown)
     }
 
-    /// Returns the array as a parameter. Binary values become an array of the type whose OID is `element`; text values
-    /// become an array of `text`. If all values are NULL, `unknown` says which of the two forms to use.
+    /// Returns the array as a parameter. The elements have the type with OID `element` if the values are binary, and
+    /// otherwise the type `text`. If all values are NULL, `unknown` says whether they count as binary or as text.
     pub fn finish(mut self, element: u32, unknown: Form) -> Parameter {
         if self.rows == 0 {
             // An array without elements has no dimensions.
@@ -118,7 +118,7 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// A parameter of a statement that is already in binary form. The driver does not check its type.
+/// A statement parameter, already encoded in binary form. The driver does not check the parameter's type.
 pub struct Parameter {
     bytes: Vec<u8>,
     buffers: BufferPool,

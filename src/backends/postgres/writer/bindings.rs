@@ -20,7 +20,7 @@ pub struct Bindings {
     pauses: HashMap<u32, Pause>,
     /// OIDs of the tables that the last attempt wrote by COPY.
     pub copied_into: Vec<u32>,
-    /// How many times the writer has added a column to a table. Older bindings lack the new column.
+    /// How many times the writer has added columns to a table. After a rise, callers must get their bindings again.
     pub widened: u64,
 }
 
@@ -32,7 +32,7 @@ struct Pause {
 }
 
 impl Bindings {
-    /// LIMIT: cached bindings, one for each recent definition of a table. A full cache is emptied.
+    /// LIMIT: number of cached bindings. Each version of a table needs one. The writer empties a full cache.
     const KEPT: usize = 1024;
     /// LIMIT: the first and the longest pause after a failed COPY, in commits. Each failure doubles the pause. A failed
     /// COPY costs as much as a commit.

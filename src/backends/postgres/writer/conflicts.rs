@@ -2,11 +2,11 @@
 //! the copy is consistent.
 //!
 //! Such a conflict arises if a unique value moves to another row at the source during the first copy. The two rows then
-//! show the source at different times. So driftless reads both rows from the source again, and discards the outdated
-//! row: the source no longer has its values. The stream brings that row's current state later. If both rows are
-//! current, only the destination has the constraint, so driftless removes neither and fails. In two cases driftless
-//! removes the existing row even if it is current: in `clone`, which follows no changes, and when it writes a past
-//! state from a journal, where it has no source to ask.
+//! show the source at different times. So driftless reads both rows from the source again. A row is outdated if the
+//! source no longer has that row's values. driftless discards the outdated row, and the stream brings its current state
+//! later. If both rows are current, only the destination has the constraint, so driftless removes neither and fails. In
+//! two cases driftless may remove an existing row that is current: `clone` follows no changes, so it cannot skip the
+//! incoming row; and a write of a past state from a journal has no source to ask.
 //!
 //! The server evaluates the constraint, so this also works for partial indexes, expressions and exclusions.
 

@@ -23,7 +23,7 @@ pub struct Destination {
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
     generation: AtomicU64,
-    /// For each table, the source's definition at the last call of [`Destination::record_fit`].
+    /// For each table, the latest definition from the source that is known to fit the destination's table.
     fitted: Mutex<HashMap<String, Arc<Shape>>>,
     /// The source's current rows, if the pipeline can read them.
     source: Mutex<Option<Arc<dyn Store>>>,

@@ -43,7 +43,7 @@ pub struct Sender<'a> {
     pub source: Option<Arc<dyn Store>>,
     /// Whether driftless also writes the source's later changes. Only then may it skip an outdated incoming row.
     pub follows_changes: bool,
-    /// Whether the server refused a COPY before it began. The driver can then no longer match answers to requests.
+    /// Whether the server refused to start a COPY. The driver can then no longer match answers to requests.
     pub out_of_sync: bool,
 }
 

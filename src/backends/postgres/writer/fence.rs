@@ -25,8 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Ends the sessions that hold the lane's lock. Also ends the session recorded in the lane's row, because earlier
-/// releases of driftless take no lock. Skips sessions that this role may not end. Ends no session if the lane's epoch
-/// is above `$3`.
+/// releases of driftless take no lock. Skips sessions that driftless' role may not end. Ends no session if the lane has
+/// a later epoch than the caller. Parameters: stream, lane, the caller's epoch.
 const END: &str = "\
     select pg_terminate_backend(a.pid) from pg_stat_activity a join pg_roles r on r.oid = a.usesysid \
     where a.pid <> pg_backend_pid() \
@@ -50,9 +50,8 @@ const RECORD: &str = "\
         backend_start = (select backend_start from pg_stat_activity where pid = pg_backend_pid()) \
     where stream = $1::text and lane = $2::int and epoch = $3 and open returning number";
 
-/// Ends the sessions that write for a lane, and waits until they are gone. `lane` is the lane's number and the last
-/// epoch that the caller knows. If the lane has a later epoch, ends no session. If `lane` is `None`, ends the sessions
-/// of all lanes.
+/// Ends the sessions that write for a lane, and waits until they are gone. `lane` is `(number, epoch)`, or `None` for
+/// all lanes. If the lane already has a later epoch than `epoch`, ends no session.
 ///
 /// # Errors
 /// Transient if a session does not end in time.

@@ -302,8 +302,8 @@ impl Lane {
         result
     }
 
-    /// Sends the statements that write `changes`, and does not wait for the answers. If `whole` is a commit, the
-    /// statements form its complete transaction, from BEGIN to COMMIT. Otherwise they join the open transaction.
+    /// Sends the statements that write `changes`, and does not wait for the answers. If `whole` is given, sends that
+    /// commit's complete transaction, from BEGIN to COMMIT. Otherwise the statements join the open transaction.
     async fn send(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<Sent> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
         let to = Arc::clone(&self.destination);
@@ -334,9 +334,9 @@ impl Lane {
         Ok(Sent { pipeline, applied, out_of_sync })
     }
 
-    /// Sends a commit without waiting for the answers to earlier commits; `before` is the number of unanswered commits.
-    /// Returns `None` if this commit must wait for those answers. If an earlier commit does not land, this commit
-    /// changes nothing, because its number no longer follows the number in the lane's record.
+    /// Sends a commit while `before` earlier commits are still unanswered. Returns `None` if this commit must wait for
+    /// their answers. If an earlier commit fails, this commit changes nothing: a commit applies only if the lane's
+    /// record holds the previous commit number.
     ///
     /// # Errors
     /// As [`Lane::commit`]. The transaction that was begun may still be open.

@@ -23,16 +23,16 @@ pub const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
 /// LIMIT: pause between two tries to lock a table. Meanwhile, other sessions can read the table.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// LIMIT: how long a statement runs before driftless asks what blocks it. The answer must be there when the log reports
-/// the wait, so this delay plus [`CHECK_TIMEOUT`] must stay below ten seconds.
+/// LIMIT: how long a statement runs before driftless asks the server what blocks it. driftless logs a wait after ten
+/// seconds and needs the answer by then. So this delay plus [`CHECK_TIMEOUT`] must stay below ten seconds.
 const FIRST_CHECK: Duration = Duration::from_secs(3);
 /// LIMIT: pause before driftless asks again what blocks a statement. Each check opens a connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// LIMIT: timeout of a query about locks. After it, driftless reports that the server does not answer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Finds the sessions that block a statement which driftless started more than two seconds ago. Statements with the
-/// timeout [`SET_SHORT_TIMEOUT`] fail sooner.
+/// Finds the sessions that block one of driftless' statements. Considers only statements that have run for more than
+/// two seconds, so it ignores those that use [`SET_SHORT_TIMEOUT`].
 const BLOCKING: &str = "\
     with holders as (select distinct b.pid from pg_stat_activity w, unnest(pg_blocking_pids(w.pid)) b(pid) \
         where w.wait_event_type = 'Lock' and w.query_start < clock_timestamp() - interval '2 s' \
@@ -73,7 +73,7 @@ pub fn is_locked(error: &Error) -> bool {
     error.code() == Some(LOCKED)
 }
 
-/// Extends the lock timeout `error` with the names of the sessions that hold a lock on `table`.
+/// Adds the names of the sessions that hold a lock on `table` to `error`, which reports a lock timeout.
 pub async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
     match tokio::time::timeout(CHECK_TIMEOUT, lock_holders(destination, table)).await {
         Ok(Ok(Some(who))) => {

@@ -37,8 +37,8 @@ pub enum Failure {
     MissingRow,
     /// A unique or exclusion constraint refused a row. Writing the rows in another order may help.
     Conflict(Error),
-    /// A statement could not lock a table, because another session uses it. If the table is given,
-    /// [`Failure::explained`] adds the name of that session to the error.
+    /// A statement could not lock a table, because another session uses it. The second field is the table, if known.
+    /// [`Failure::explained`] needs the table to name the other session in the error.
     Locked(Error, Option<Arc<Target>>),
     /// A value does not fit its type, perhaps because an enum has a new label at the source.
     InvalidValue(Error),
@@ -183,7 +183,7 @@ pub struct Sent {
     pub pipeline: Pipeline,
     /// `Ok` if all statements were sent, including the end of the transaction; otherwise the error that prevented it.
     pub applied: Result<(), Failure>,
-    /// Whether the server refused a COPY before it began, see [`super::feed::Sender::out_of_sync`].
+    /// Whether the server refused to start a COPY, see [`super::feed::Sender::out_of_sync`].
     pub out_of_sync: bool,
 }
 

@@ -28,8 +28,8 @@ use crate::error::{Error, Result};
 /// server plans each statement only once, because each has only one sensible plan. JIT is off, because the planner
 /// gives a disabled scan a high cost, which would always trigger JIT compilation.
 ///
-/// LIMIT: while the source pauses within a transaction, this session is idle. `idle_in_transaction_session_timeout`
-/// must be longer than such a pause. A new claim of the lane does not wait for this timeout.
+/// LIMIT: `idle_in_transaction_session_timeout` must exceed the longest pause of the source within a transaction,
+/// because the session is idle during such a pause. A new claim of the lane does not wait for this timeout.
 const UNPRIVILEGED: &str = "\
     set idle_in_transaction_session_timeout = '5min'; set synchronous_commit = on; \
     set default_transaction_isolation = 'read committed'; set xmloption = content; \
@@ -148,8 +148,8 @@ impl Session {
         self.statements.clear();
     }
 
-    /// Returns the name for the temporary table that the statement `made_by` creates. The same statement always gets
-    /// the same name. Another statement gets a new name, because the earlier tables may still exist.
+    /// Returns the name for the temporary table that the statement `made_by` creates. Equal statements get the same
+    /// name. Different statements get different names, because their tables may exist at the same time.
     pub fn temporary(&mut self, made_by: &str) -> String {
         let known = self.temporary.iter().position(|text| text == made_by);
         let index = known.unwrap_or_else(|| {

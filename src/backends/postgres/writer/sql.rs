@@ -107,8 +107,8 @@ pub fn delete(table: &str, feed: &Feed<'_>) -> String {
 }
 
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
-/// hold its new values. The statement's last parameter is the expected number of rows. If the number differs, the
-/// statement forces a division by zero: COMMIT is already sent by then, and only an error can stop it.
+/// hold its new values. The last parameter is the expected number of rows. If the statement updates another number of
+/// rows, it fails with a division by zero. Only an error can stop the COMMIT, which the writer has already sent.
 pub fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
     let sets = list(key..feed.columns.len(), |i| format!("{} = {}", feed.columns[i].name, feed.value(i)));
     let count = if feed.temporary.is_some() { 1 } else { feed.columns.len() + 1 };
@@ -127,8 +127,8 @@ pub fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
     format!("select s.ord{} from {} join {table} t on {}", select_list(columns), feed.relation(true), feed.join(all))
 }
 
-/// Lists `columns` of table `t` in the requested form, each after a comma. For the text form it uses `format`, because
-/// a cast to text changes the values of some types.
+/// Returns `columns` of table `t` as the end of a select list, such as `, t.a, t.b`. Converts a column to the text form
+/// with SQL's `format`, because a cast to text changes the values of some types.
 fn select_list(columns: &[(&str, Form)]) -> String {
     columns.iter().fold(String::new(), |out, (name, form)| match form {
         Form::Binary => format!("{out}, t.{name}"),

@@ -1,4 +1,4 @@
-//! Looks up the destination's tables, and maps the columns of a source's table to theirs.
+//! Looks up the destination's tables, and maps each column of a source's table to a column of the destination.
 //!
 //! Columns are matched by name, so their order may differ. Invariant: a [`Binding`] exists only if every column of the
 //! source's shape has a writable column of the same name in the destination.
@@ -196,8 +196,8 @@ impl Target {
     }
 }
 
-/// Fails if a table of the stream is unlogged, because a crash of the server empties such a table. Also checks tables
-/// that no commit writes to any more.
+/// Fails if a destination table of the stream is unlogged, because a crash of the server empties such a table. Checks
+/// the stream's idle tables too.
 ///
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
@@ -234,8 +234,8 @@ pub struct Binding {
     pub keyed: bool,
     /// Whether an upsert skips existing rows that are already equal.
     pub skip_equal: bool,
-    /// The columns that were added to the source's table after the definition `shape`. Each has the value to write for
-    /// rows that arrive without it: see [`widen::backfills`].
+    /// The columns that the source's table has gained since the definition `shape`. Rows in that old definition lack
+    /// these columns, so each entry also has the value to write: see [`widen::backfills`].
     pub backfills: Vec<(String, String)>,
 }
 

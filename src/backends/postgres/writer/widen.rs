@@ -27,7 +27,7 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 /// Adds the columns of `shape` that the destination's table lacks. Returns whether there were any.
 ///
 /// # Errors
-/// Config if a missing column may only have been renamed, or if its value in existing rows is unknown.
+/// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
 pub async fn widen(session: &Session, destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<bool> {
     let additions = additions(destination, target, shape)?;
     if additions.is_empty() {
@@ -97,7 +97,7 @@ pub fn additions<'s>(
     missing.into_iter().map(with_older).collect()
 }
 
-/// If an operator has already added the source's new columns to the destination's table, records that the tables fit.
+/// Accepts new columns of the source that an operator has added to the destination by hand: records that `shape` fits.
 ///
 /// # Errors
 /// PositionLost if older rows lack the source's values in these columns.
@@ -193,9 +193,9 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     out
 }
 
-/// Returns the values to write for rows that still arrive in the old definition `shape`. There is one entry for each
-/// column that the current definition `latest` has added: the quoted name, and an SQL value. Leaves out a column if the
-/// destination lacks it, if its value cannot be known, or if it is NULL and has no default.
+/// Returns the columns that the current definition `latest` has and the old definition `shape` lacks. Each entry is the
+/// quoted name, and the SQL value to write for rows that still arrive in the old definition. Leaves out a column that
+/// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
 pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
