@@ -34,7 +34,7 @@ pub enum LaneState {
 pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
-        return Err(Error::bug(refused("the stream has fewer lanes")));
+        return Err(Error::bug(refused("the stream has no such lane")));
     }
     let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
@@ -46,7 +46,7 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
             Err(Error::fenced(refused("another process has claimed the lane")))
         }
         LaneState::Claimed { number, .. } if claim.seen_commit.is_some_and(|seen_commit| seen_commit != number) => {
-            Err(Error::transient(refused("the lane's owner has committed again")))
+            Err(Error::transient(refused("the lane's current owner is still committing")))
         }
         LaneState::Claimed { .. } => Ok(()),
     }

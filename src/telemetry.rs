@@ -178,8 +178,8 @@ pub fn unknown_family(stream: &str, family: &str) {
     tracing::warn!(
         stream,
         family,
-        "the profile leaves out items of a class that this version does not know; to copy them, add their prefix to \
-         `include`"
+        "the filter's profile leaves out items whose key prefix this version of driftless does not know; to copy them, \
+         add their prefix to `include`"
     );
 }
 

@@ -178,9 +178,9 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
     let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
     if !account.insecure && is_cleartext(&url) {
         return Err(Error::config(format!(
-            "cannot reach {}: for {service}, AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile \
-             names another machine with `http://`, which sends secrets unencrypted; use `https://`, or set \
-             `insecure: true`",
+            "cannot reach {}: the endpoint for {service} is a remote `http://` address, which sends secrets \
+             unencrypted; the address comes from AWS_ENDPOINT_URL in the environment or `endpoint_url` in the profile; \
+             use `https://`, or set `insecure: true`",
             account.resource
         )));
     }

@@ -171,7 +171,8 @@ fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool) -> R
 fn require_rows(config: Config) -> Result<Config> {
     if config.pipelines.is_empty() {
         return Err(Error::config(format!(
-            "cannot use pipeline {}: it copies objects, and this command works only on a database; choose another one",
+            "cannot use pipeline {}: it copies objects, and this command works only on a database; choose another \
+             pipeline",
             config.names().join(", ")
         )));
     }

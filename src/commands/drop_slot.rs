@@ -60,8 +60,8 @@ fn refuse_shared(config: &Config, pipeline: &Pipeline) -> Result<()> {
     }
     let all: Vec<String> = pipeline.shares.iter().map(|name| format!("-p {name}")).collect();
     Err(Error::config(format!(
-        "cannot drop the slot of {}: other pipelines also use it: {}; to drop it anyway, name them all: `{}`; to stop \
-         only this pipeline, remove it from the configuration",
+        "cannot drop the slot of {}: other pipelines also use it: {}; to drop the slot anyway, name all its pipelines: \
+         `{}`; to stop only this pipeline, remove it from the configuration",
         pipeline.name,
         others.join(", "),
         all.join(" ")

@@ -355,7 +355,8 @@ fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
         (Some(partition), None) => Ok(partition.clone()),
         (None, _) => Err(Error::config("cannot find the position: the journal is still empty")),
         _ => Err(Error::config(format!(
-            "cannot find the position: the journal has several partitions, so write `partition@…`; it ends at {reached}"
+            "cannot find the position: the journal has several partitions, so write `partition@…`; the journal ends at \
+             {reached}"
         ))),
     }
 }
@@ -376,7 +377,7 @@ impl Window {
             Some(Resolved::Position(partition, position)) => Reader::at_position(disk, keys, partition, position),
             Some(Resolved::Time(time)) => match Reader::at_time(Arc::clone(&disk), keys.clone(), *time) {
                 Err(error) if error.fault() == Fault::PositionLost => {
-                    tracing::warn!("the journal may begin after `--from`; showing it from its beginning");
+                    tracing::warn!("the journal may begin after `--from`; showing the journal from its beginning");
                     Reader::at_beginning(disk, keys)
                 }
                 other => other,

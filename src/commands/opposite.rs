@@ -24,7 +24,7 @@ pub async fn refuse(route: &Route, place: &str) -> Result<()> {
         None => Ok(()),
         Some(stream) => Err(Error::config(format!(
             "cannot open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would \
-             loop forever; are `src` and `dst` swapped? If not, stop that `run` first, then start this pipeline",
+             loop forever; are `src` and `dst` swapped? If not, stop that pipeline first, then start this one",
             route.stream
         ))),
     }

@@ -41,7 +41,8 @@ pub async fn restore(
     if !covers.later {
         tracing::warn!(
             %at,
-            "the journal has no changes after this time, so it may also lack the last changes before it"
+            "the journal has no changes after the requested time, so changes made just before that time may be missing \
+             too"
         );
     }
     let (span, number) = (work.span(&covers), covers.snapshot);

@@ -33,7 +33,7 @@ pub fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let chosen = chosen(&config, names)?;
     let tree = parse(&shown, &text)?;
     let Value::Map(top) = &tree.value else {
-        return Err(Error::config(format!("cannot read {shown}: it has no keys")));
+        return Err(Error::config(format!("cannot read {shown}: the file is not a YAML map")));
     };
     let mut out = format!("# The reverse of {shown}, written by `driftless reverse`.\n");
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);

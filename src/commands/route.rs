@@ -216,7 +216,7 @@ impl Route {
         let in_one_line = |sides: &str| sides.trim_end().replace('\n', " to ");
         Err(Error::config(format!(
             "cannot ask the process that runs {}: that process copies {}, but this configuration copies {}; give one \
-             of the two files another `name`",
+             of the two configuration files another `name`",
             self.stream,
             in_one_line(&known),
             in_one_line(&ours)

@@ -364,7 +364,7 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
             Err(error) => return Err(error),
             Ok(()) => {
                 if tried > 0 {
-                    tracing::info!(stream = %route.stream, "the source and the destination answer");
+                    tracing::info!(stream = %route.stream, "the source and the destination are now reachable");
                 }
                 return Ok(Some(()));
             }

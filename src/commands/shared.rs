@@ -233,8 +233,8 @@ impl Log {
         if !has && !is_journaled(pipeline) {
             let until = if is_in_reserve(pipeline) { " until the destination is far behind" } else { "" };
             return Err(Error::config(format!(
-                "cannot open the journal of {name}: the pipeline reads its source without a journal{until}; \
-                 to have one, set `enabled: true` in `journal`"
+                "cannot open the journal of {name}: the pipeline reads its source without a journal{until}; to keep a \
+                 journal, set `enabled: true` in `journal`"
             )));
         }
         if !has {

@@ -301,8 +301,8 @@ pub(super) fn check_journals(file: &str, pipelines: &[Pipeline]) -> Result<()> {
         let conflicts = |earlier: &&Pipeline| earlier.src.equals(&*later.src) && earlier.journal != later.journal;
         if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
             return Err(Error::config(format!(
-                "cannot read {file}: `{}` and `{}` read the same source and share its journal, but their `journal` \
-                 settings differ; set `journal` once at the top of the file, or make both equal",
+                "cannot read {file}: pipelines `{}` and `{}` read the same source and share its journal, but their \
+                 `journal` settings differ; set `journal` once at the top of the file, or make both equal",
                 earlier.name, later.name
             )));
         }

@@ -115,8 +115,8 @@ impl Columns for ItemColumns {
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(Error::config(
-            "cannot write an item: the source left out its unchanged value; run `alter table kv replica identity full` \
-             there",
+            "cannot write an item: the source left out the item's unchanged value; run \
+             `alter table kv replica identity full` at the source",
         ))
     }
 }

@@ -214,7 +214,7 @@ pub fn standing_by(stream: &str, owner: &str) {
     tracing::warn!(
         stream,
         owner,
-        "another process owns this stream; standing by, and taking over if that process is silent for ten seconds"
+        "another process owns this stream; standing by; this process takes over if the owner is silent for ten seconds"
     );
 }
 

@@ -218,9 +218,9 @@ impl Pipeline {
         }
         let Some(record) = record else {
             return Err(Error::config(format!(
-                "cannot continue stream {}: its record is gone from the destination, because an operator removed it \
-                 or emptied the destination; driftless writes nothing more there; to copy everything again, start \
-                 `run` again",
+                "cannot continue stream {}: its record is gone from the destination, because an operator removed the \
+                 record or emptied the destination; driftless writes nothing more there; to copy everything again, \
+                 start `run` again",
                 self.settings.stream
             )));
         };

@@ -141,8 +141,8 @@ impl Keys {
         let current = self.current.as_ref().filter(|key| key.id == id);
         current.or_else(|| self.old.get(&id)).ok_or_else(|| {
             Error::config(format!(
-                "cannot read the journal: a segment is encrypted with key {id:016x}; set it as `key`, or add it to \
-                 `old_keys`"
+                "cannot read the journal: a segment is encrypted with key {id:016x}; set that key as `key`, or add it \
+                 to `old_keys`"
             ))
         })
     }

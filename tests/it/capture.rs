@@ -148,7 +148,7 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     };
     refused(&[], "choose one with `-p`");
     refused(&["-p", "slots-b"], "other pipelines also use it: slots-a;");
-    refused(&["-p", "slots-b"], "name them all: `-p slots-a -p slots-b`");
+    refused(&["-p", "slots-b"], "name all its pipelines: `-p slots-a -p slots-b`");
     // Here, the operator has to remove the slot. The command prints how, and its exit code is not 0.
     site.configure(&yaml(", manage: { slot: false }"));
     let theirs = site.run("drop-slot", &["-p", "slots-c"]);

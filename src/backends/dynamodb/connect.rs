@@ -190,8 +190,8 @@ impl Access {
             if let (None, Some(_)) = (&address, &options.endpoint) {
                 tracing::info!(
                     table = options.table,
-                    "`endpoint` is an AWS address that serves no streams, so driftless reads the stream at the \
-                     region's own address; to use another one, set `streams_endpoint`"
+                    "`endpoint` does not serve DynamoDB Streams, so driftless uses the region's default Streams \
+                     endpoint; to override that default, set `streams_endpoint`"
                 );
             }
             config.set_endpoint_url(address);

@@ -42,7 +42,7 @@ pub async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>>
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
-            "cannot use table {name} for checkpoints: another program uses it, with key {}; set another \
+            "cannot use table {name} for checkpoints: the table has key {}, so another program uses it; set another \
              `checkpoint_table`",
             found.shape.key()
         ))),

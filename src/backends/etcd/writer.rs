@@ -94,7 +94,8 @@ impl EtcdLane {
             match self.compare(commit.number, vec![folded.clear()]).await? {
                 Ok(Answer::Applied) => tracing::warn!(
                     stream = self.stream.as_str(),
-                    "deleted the destination's items first, because the new ones did not fit into the same transaction"
+                    "deleted the destination's items in a separate transaction, because the delete and the new items \
+                     did not fit into one"
                 ),
                 Ok(other) => return Ok(Some(other)),
                 Err(error) => return Err(prefix.cluster.fault(ATTEMPT, &error)),

@@ -122,7 +122,9 @@ impl endpoint::Topic for TopicSide {
     }
 
     fn join(&self) -> Result<watch::Receiver<Assignment>> {
-        let Role::Applier(partition) = &self.role else { return Err(Error::bug("cannot join a group as a capture")) };
+        let Role::Applier(partition) = &self.role else {
+            return Err(Error::bug("cannot join a consumer group as a capture"));
+        };
         let mut joined = lock(&self.topic.group);
         let group = match &mut *joined {
             Some(group) => group,

@@ -76,7 +76,9 @@ impl Role {
 
 fn altered(table: &Table) -> Error {
     let name = &table.name;
-    Error::transient(format!("cannot read table {name}: it was altered, and the capture is writing its rows again"))
+    Error::transient(format!(
+        "cannot read table {name}: it was altered, and the capture is still rewriting the table's rows to the topic"
+    ))
 }
 
 impl Store for KafkaStore {

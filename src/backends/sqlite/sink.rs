@@ -40,7 +40,8 @@ impl SqliteSink {
     pub fn open(options: &Options) -> Result<Self> {
         if options.journal == Some(Journal::Off) {
             return Err(Error::config(
-                "cannot open `dst`: with `journal` OFF, SQLite cannot undo failed commits; set it to DELETE or WAL",
+                "cannot open `dst`: with `journal` OFF, SQLite cannot undo failed commits; set `journal` to DELETE or \
+                 WAL",
             ));
         }
         locate_early(options, Role::Sink)?;

@@ -102,7 +102,7 @@ fn destination(to: &str) -> Result<To> {
     } else {
         Err(Error::config(
             "cannot read `--to`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML \
-             file; give a URI to `--to-state`, `--to-audit` or `--to-recordings`",
+             file; for a URI, use `--to-state`, `--to-audit` or `--to-recordings`",
         ))
     }
 }

@@ -108,8 +108,8 @@ impl Sink for KeepExisting {
                 return Ok(lost);
             }
             Err(Error::config(format!(
-                "cannot continue an unfinished restore or replay: the destination has lost the tables {}; bring them \
-                 back with their rows, or start again in another destination",
+                "cannot continue an unfinished restore or replay: the destination has lost the tables {}; recover \
+                 these tables with their rows, or start again in another destination",
                 lost.join(", ")
             )))
         })

@@ -207,8 +207,8 @@ impl Guard {
         Err(Error::new(
             Fault::Live,
             format!(
-                "cannot write to the destination of {stream}: it was promoted at {at}, so your cluster lives there, \
-                 and driftless writes nothing; to copy the cluster back, use the configuration that \
+                "cannot write to the destination of {stream}: it was promoted at {at}, so your cluster now runs on it, \
+                 and driftless writes nothing there; to copy the cluster back, use the configuration that \
                  `driftless reverse` prints"
             ),
         ))
@@ -331,8 +331,8 @@ impl Guard {
             Fault::Live,
             format!(
                 "cannot write to the destination of {stream}: auth server {server} runs on it, last seen alive at \
-                 {seen}, so driftless writes nothing there; if your cluster lives there now, remove this pipeline; if \
-                 that server was stopped for good, start again after {until}"
+                 {seen}, so driftless writes nothing there; if your cluster now runs on the destination, remove this \
+                 pipeline; if that auth server was stopped for good, start again after {until}"
             ),
         )
     }

@@ -74,7 +74,7 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     }
     Err(Error::position_lost(format!(
         "cannot continue the copy: data is missing in these tables: {}; each was dropped in the destination, was \
-         renamed at the source, or lacks the values of a new column; a resync corrects them",
+         renamed at the source, or lacks the values of a new column; driftless resyncs the copy automatically",
         lost.join(", ")
     )))
 }
@@ -137,8 +137,8 @@ fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<
         return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
     }
     Err(Error::position_lost(format!(
-        "cannot continue the copy: it lacks changes of tables that were created, altered or published again at the \
-         source: {}; a resync corrects them",
+        "cannot continue the copy: row changes are missing for {}; at the source, each such table was newly created, \
+         was altered, or was removed from the publication and added back; driftless resyncs the copy automatically",
         names.join(", ")
     )))
 }

@@ -36,9 +36,9 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let what = if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") };
     Err(Error::config(format!(
         "cannot open the destination of {}: it already holds {what} that this stream did not write; first make sure \
-         that `src` and `dst` are not swapped. If an earlier configuration made this copy, use its `name`. If you do \
-         not need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over it. \
-         If the destination holds an older state of the source, set `snapshot: diff`",
+         that `src` and `dst` are not swapped. If an earlier configuration made this copy, use that configuration's \
+         `name`. If you do not need the data, empty the destination, or set `force: true` (with `restore`: `--force`) \
+         to write over it. If the destination holds an older state of the source, set `snapshot: diff`",
         settings.stream
     )))
 }

@@ -183,7 +183,7 @@ impl Store for Pages {
         Box::pin(async {
             Err(Error::corrupt(
                 "cannot restore an earlier state: the key of a row changed while driftless took the snapshot, so the \
-                 rest of that row is unknown; choose a time for which there is another snapshot",
+                 rest of that row is unknown; choose a time that uses another snapshot",
             ))
         })
     }

@@ -323,7 +323,8 @@ impl Appender {
             tracing::warn!(
                 by = %describe(held),
                 bytes = done.bytes,
-                "the journal exceeds its limits, because a stream or snapshot (see `by`) still needs its oldest data"
+                "the journal exceeds its limits, because a stream or snapshot (see `by`) still needs the journal's \
+                 oldest data"
             );
         }
         self.reported.clone_from(&done.held);

@@ -36,7 +36,7 @@ impl ValidStarts {
             return Ok(());
         }
         Err(Error::position_lost(format!(
-            "cannot read the journal from {from}: {} reached that position before a gap in the journal, so the \
+            "cannot read the journal from {from}: reader {} reached that position before a gap in the journal, so the \
              position may no longer be valid",
             reader.name
         )))

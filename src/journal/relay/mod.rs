@@ -242,8 +242,8 @@ impl Relay {
         if let Some(damage) = found.damage {
             tracing::error!(
                 damage,
-                "the journal is damaged at its end: driftless removes that part, and reads it again if the source \
-                 still has it"
+                "the journal is damaged at its end: driftless removes the damaged part, and reads those changes again \
+                 if the source still has them"
             );
         }
         Ok((writer, snapshot))

@@ -122,8 +122,8 @@ impl Snapshotter {
             if stale && !warned {
                 tracing::warn!(
                     source = self.name,
-                    "the journal has had no new snapshot for two `snapshot_every` intervals; you can still restore \
-                     any moment since the last one, but that takes longer"
+                    "the journal has had no new snapshot for two `snapshot_every` intervals; you can still restore any \
+                     moment since the last snapshot, but the restore takes longer"
                 );
             }
             warned = stale;

@@ -44,7 +44,7 @@ fn check_lag(revision: i64, newest: i64) -> Result<()> {
     if newest - revision > MAX_LAG {
         return Err(Error::position_lost(format!(
             "cannot {ATTEMPT}: the copy is {} revisions behind, which is too far: the cluster would accept no writes \
-             while it sent that backlog",
+             while sending that backlog",
             newest - revision
         )));
     }

@@ -178,7 +178,7 @@ pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
     waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
         Finding::error(
             "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
-             hang while it is unreachable",
+             hang while the destination is unreachable",
             facts.how_to_set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
         )
     })

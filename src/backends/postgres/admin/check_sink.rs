@@ -92,7 +92,7 @@ pub async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Resul
     let hidden = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
     Ok(if layout == Layout::Teleport && query_bool(client, hidden).await? {
         Finding::warning(
-            format!("{why}: driftless writes items by COPY, which is slower, but keeps them out of the log"),
+            format!("{why}: driftless writes items by COPY, which is slower, but keeps the items out of the log"),
             fix,
         )
     } else {

@@ -115,7 +115,10 @@ pub async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> 
         let tables: Vec<u32> = found.tables.iter().map(|shape| shape.oid).collect();
         findings.extend(catalog::sequences(client, &tables, &[]).await?.refused.into_iter().map(|sequence| {
             Finding::warning(
-                format!("sequence {sequence}: the role may not read it; after a failover its values would repeat"),
+                format!(
+                    "sequence {sequence}: the role may not read it; after a failover the destination would reuse \
+                     sequence values"
+                ),
                 format!("grant select on sequence {sequence} to <role>"),
             )
         }));

@@ -99,7 +99,7 @@ pub fn plan(name: &str, state: Option<&State>, wanted: &BTreeSet<TableName>) -> 
     if state.all_tables {
         return Err(Error::config(format!(
             "cannot set up publication {name}: it publishes all tables, but must publish only the copied ones; if no \
-             other program uses it, run: drop publication {publication}"
+             other program uses the publication, run: drop publication {publication}"
         )));
     }
     let mut statements = Vec::new();

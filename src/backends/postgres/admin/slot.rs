@@ -83,8 +83,8 @@ impl SlotState {
             // The server may keep this stream's last session for a while after its process has ended.
             (_, Some((pid, Some(name)))) if name == application_name => Err(Error::transient(format!(
                 "cannot {attempt}: a driftless process with the same `name` still reads the slot (server process \
-                 {pid}); if that driftless has ended, the server frees the slot within wal_sender_timeout; if that \
-                 driftless runs another pipeline, give this pipeline another `name`"
+                 {pid}); if that driftless process has exited, the server frees the slot within wal_sender_timeout; if \
+                 it runs a different pipeline, give this pipeline another `name`"
             ))),
             (_, Some((pid, name))) => Err(Error::config(format!(
                 "cannot {attempt}: {:?} reads the slot now and consumes this pipeline's changes; stop that program, or \

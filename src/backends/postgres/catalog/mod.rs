@@ -90,7 +90,7 @@ impl Found {
         }
         let reasons: String = self.refused.iter().map(|one| format!("{}: {}; ", one.table, one.why)).collect();
         Err(Error::config(format!(
-            "cannot replicate {} of the tables: {reasons}change them, or leave them out: add \"!schema.table\" to \
+            "cannot replicate {} of the tables: {reasons}fix these tables, or leave them out: add \"!schema.table\" to \
              `tables`",
             self.refused.len()
         )))
@@ -300,7 +300,7 @@ async fn locked(client: &Client) -> Option<Error> {
            and l.database = (select oid from pg_database where datname = current_database())";
     let tables: String = client.query_one(sql, &[]).await.ok()?.try_get(0).ok()?;
     Some(Error::transient(format!(
-        "cannot read the table definitions: other processes have locked {tables}; wait until they release the locks, \
-         or end them with pg_terminate_backend"
+        "cannot read the table definitions: other processes have locked {tables}; wait for the locks to be released, \
+         or end those processes with pg_terminate_backend"
     )))
 }

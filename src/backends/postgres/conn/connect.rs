@@ -250,7 +250,8 @@ fn wrong_kind(target: &Target, role: Role) -> Error {
         (false, false) => "a primary that takes writes",
     };
     Error::transient(format!(
-        "cannot use the PostgreSQL server at {target}: it is {kind}, but target_session_attrs asks for another kind"
+        "cannot use the PostgreSQL server at {target}: it is {kind}, but target_session_attrs asks for another kind of \
+         server"
     ))
 }
 

@@ -212,8 +212,8 @@ async fn refuse_missing_values(before: &Shape, relation: &Relation<'_>, definiti
         return Ok(());
     }
     Err(Error::position_lost(format!(
-        "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of its \
-         values; a resync corrects the copy",
+        "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of the \
+         column's values; driftless resyncs the copy automatically",
         column.name
     )))
 }
@@ -294,7 +294,9 @@ fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -
     let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let Some(indexes) = indexes else {
-        return Err(Error::position_lost("the table's key was changed at the source; a resync corrects the copy"));
+        return Err(Error::position_lost(
+            "the table's key was changed at the source; driftless resyncs the copy automatically",
+        ));
     };
     (now.key, now.columns) = (indexes, columns);
     Ok(now)

@@ -172,7 +172,7 @@ impl PostgresSource {
         self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
         if scope == Scope::Teleport && tables.is_empty() {
-            return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no table of Teleport"));
+            return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no Teleport table"));
         }
         let publication = (self.options.publication(), self.options.manage_publication);
         let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));

@@ -136,8 +136,8 @@ pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
         return Ok(());
     }
     Err(Error::refused(format!(
-        "cannot follow PostgreSQL: these tables can no longer be replicated: {}; change them, or leave them out: add \
-         \"!schema.table\" to `tables`",
+        "cannot follow PostgreSQL: these tables can no longer be replicated: {}; fix these tables, or leave them out: \
+         add \"!schema.table\" to `tables`",
         lost.iter().map(|refusal| format!("{}: {}", refusal.table, refusal.why)).collect::<Vec<_>>().join("; ")
     )))
 }
@@ -253,12 +253,12 @@ impl Differences {
                 list(added.iter())
             ),
             ([], attached, _) => format!(
-                "partitions that already held rows were attached to {}; a resync corrects the copy",
+                "partitions that already held rows were attached to {}; driftless resyncs the copy automatically",
                 list(attached.iter())
             ),
             (incomplete, ..) => format!(
-                "the stream lacks changes of {}, because the table or the publication was changed; a resync corrects \
-                 the copy",
+                "the stream lacks row changes of {}, because the table or the publication was altered; driftless \
+                 resyncs the copy automatically",
                 list(incomplete.iter())
             ),
         };

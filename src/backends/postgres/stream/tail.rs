@@ -308,7 +308,7 @@ impl PostgresTail {
             Message::TwoPhase => {
                 return Err(Error::config(
                     "cannot read the PostgreSQL stream: the slot was created with `two_phase`, which driftless does \
-                     not support; drop the slot, and driftless creates it again",
+                     not support; drop the slot; driftless then creates a new one",
                 ));
             }
             Message::StreamStop | Message::Origin | Message::Type { .. } | Message::Logical => {}

@@ -356,7 +356,7 @@ impl Shared {
         let why = format!(
             "cannot follow PostgreSQL with slot {slot}: the slot held more WAL than max_retained ({held} MiB, the \
              limit is {limit} MiB), so driftless dropped the slot to protect the source's disk; when the destination \
-             is back, a resync corrects the copy"
+             is back, driftless resyncs the copy automatically"
         );
         self.end(Fault::PositionLost, &why);
         self.set_gauges(&SlotState::default());

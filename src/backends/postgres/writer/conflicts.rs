@@ -121,8 +121,8 @@ impl Sender<'_> {
             }
             tracing::info!(
                 table = %binding.target.name, constraint = %constraint.name, removed = outdated.len(), left_out = left_out.len(),
-                "deleted or skipped outdated rows that conflict with other rows on a unique value; the stream brings \
-                 their current state later"
+                "deleted or skipped outdated rows that would violate a unique constraint; the stream delivers the \
+                 current version of these rows later"
             );
             self.delete_keys(binding, &Keys { binding, keys: &outdated }).await?;
             rows.retain(|row| !left_out.contains(row));

@@ -46,8 +46,8 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
             }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
-                    "cannot {attempt}: the table belongs to another role; run `{sql}` there as its owner; then the \
-                     stream continues"
+                    "cannot {attempt}: the table belongs to another role; run `{sql}` at the destination as the \
+                     table's owner; then the stream continues"
                 )));
             }
             let error = translate(&error, attempt);
@@ -59,8 +59,8 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
             tracing::warn!(
                 table = %target.name,
                 column = %column.name,
-                "the column allows NULL in the destination, because older rows get their values only from the next \
-                 changes: run `alter column … set not null` when the destination has caught up"
+                "the column allows NULL in the destination, because existing rows have no value for this column yet; \
+                 run `alter column … set not null` when the destination has caught up"
             );
         }
     }
@@ -114,7 +114,7 @@ pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) ->
     }
     Err(Error::position_lost(format!(
         "cannot write to table {:?} of the destination: column {} was added there outside driftless, so older rows \
-         lack the source's values in it; a resync corrects the copy",
+         lack the source's values for that column; driftless resyncs the copy automatically",
         target.name,
         unfilled.join(", ")
     )))
