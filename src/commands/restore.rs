@@ -41,8 +41,7 @@ pub async fn restore(
     if !covers.later {
         tracing::warn!(
             %at,
-            "the journal has no changes after the requested time, so changes made just before that time may be missing \
-             too"
+            "the journal may end before the requested time, so the restored state may lack the last changes"
         );
     }
     let (span, number) = (work.span(&covers), covers.snapshot);

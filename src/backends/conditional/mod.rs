@@ -180,8 +180,8 @@ impl<R: Records> ConditionalSink<R> {
         match found.streams.iter().find(|(other, _)| !Slice::are_siblings(other, claim.stream.as_str())) {
             None => Ok(found.proof),
             Some((other, _)) => Err(Error::config(format!(
-                "cannot {claim}: {noun} {name:?} belongs to stream {other}; give this pipeline that name, or use \
-                 another {noun}"
+                "cannot {claim}: {noun} {name:?} belongs to stream {other}; to continue that stream, give this \
+                 pipeline the same `name`; otherwise choose another {noun}"
             ))),
         }
     }

@@ -85,8 +85,8 @@ impl KafkaSink {
             let topic = &self.topic.options.topic;
             if let Some(other) = other {
                 return Err(Error::config(format!(
-                    "cannot {claim}: topic {topic} belongs to stream {}; give this pipeline that name, or another \
-                     topic",
+                    "cannot {claim}: topic {topic} belongs to stream {}; to continue that stream, give this pipeline \
+                     the same `name`; otherwise choose another topic",
                     other.name
                 )));
             }

@@ -240,6 +240,7 @@ impl Topic {
             *metadata = self.read()?;
         }
         // A transaction's changes may become visible shortly before its state.
-        metadata.tables.get(&id).cloned().ok_or_else(|| Error::transient("the capture has not recorded the table yet"))
+        let missing = || Error::transient("the topic does not have the table's definition yet");
+        metadata.tables.get(&id).cloned().ok_or_else(missing)
     }
 }

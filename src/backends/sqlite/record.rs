@@ -105,8 +105,8 @@ pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
     let other = others.iter().find(|other| !Slice::are_siblings(other, claim.stream.as_str()));
     if let (Some(other), false) = (other, claim.foreign) {
         return Err(Error::config(format!(
-            "cannot {attempt}: the destination belongs to stream {other}; give this pipeline that name, or another \
-             destination"
+            "cannot {attempt}: the destination belongs to stream {other}; to continue that stream, give this pipeline \
+             the same `name`; otherwise choose another destination"
         )));
     }
     let found = lane(connection, &claim.stream, claim.lane)?;

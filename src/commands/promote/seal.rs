@@ -75,7 +75,8 @@ impl LockedCopy<'_> {
         let (name, route) = (&self.pipeline.name, &self.route);
         let head = tokio::time::timeout(LOST_SOURCE_WAIT, status::head(route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
-            return Err(Error::transient(format!("{name}: the source answers again; start `promote` again")));
+            let why = "the source answers again, so it is not lost; to promote the copy anyway, repeat `promote`";
+            return Err(Error::transient(format!("{name}: {why}")));
         }
         if has_run {
             self.receipt.contents = contents(route).await?;

@@ -15,8 +15,8 @@ use crate::source::{Fut, Tail};
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
 pub(super) enum Requester<'a> {
-    /// A destination that reads the journal now: the name of its stream, and its checkpoint. For this requester the
-    /// capture starts even if the source is unreachable, so that the destination gets what the journal holds.
+    /// A destination that reads the journal now: the name of its stream, and its checkpoint. The capture then starts
+    /// even if the source is unreachable, so that this destination still gets the changes in the journal.
     Follower(&'a str, &'a Checkpoint),
     /// A destination that does not read the journal now: the name of its stream, and its checkpoint. The journal stores
     /// changes for it.

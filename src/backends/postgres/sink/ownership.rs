@@ -60,8 +60,8 @@ pub async fn refuse_neighbours(session: &Session, claim: &Claim) -> Result<()> {
     match others.iter().find(|other| !Slice::are_siblings(other, stream)) {
         None => Ok(()),
         Some(other) => Err(Error::config(format!(
-            "cannot {claim}: table {table} of the destination belongs to stream {other}; give this pipeline that name, \
-             or another destination"
+            "cannot {claim}: table {table} of the destination belongs to stream {other}; to continue that stream, \
+             give this pipeline the same `name`; otherwise choose another destination"
         ))),
     }
 }

@@ -196,8 +196,8 @@ impl PostgresSource {
         if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
                 stream = self.options.stream,
-                "the source's server failed to decode a transaction that was still open; up to log position \
-                 {flushed}, driftless receives each transaction only after its commit"
+                "the source's server failed to decode a transaction that was still open, so driftless asks \
+                 only for committed transactions until it reaches log position {flushed}"
             );
             *until = flushed;
         }
