@@ -64,8 +64,8 @@ pub struct Options {
     pub manage_publication: bool,
     /// The most WAL that the replication slot may retain at the source, in bytes.
     pub max_retained: u64,
-    /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice `max_retained`,
-    /// as long as the slot's confirmed position keeps advancing.
+    /// Whether driftless reads this source into a local journal, or may switch to one if the sink falls far behind. If
+    /// so, the slot may retain up to twice `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_relayed: bool,
 }
 
