@@ -46,7 +46,7 @@ fn skipped(row: Row<'_>) -> Option<u8> {
 
 impl Conversion {
     /// Converts a change of the source. Keeps only puts of events. Leaves out deletes, because each side expires events
-    /// by its own retention period.
+    /// by its own retention period. Teleport never changes an event.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.

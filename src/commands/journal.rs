@@ -232,7 +232,7 @@ pub fn time(at: Micros) -> Option<String> {
 }
 
 /// Lists the segments, readers and snapshots of a journal. To describe a segment, reads only its header and the headers
-/// of its frames.
+/// of its frames. To find the snapshots, also reads the newest segment to its end.
 ///
 /// # Errors
 /// Config, if the folder cannot be read.

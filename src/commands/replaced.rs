@@ -1,4 +1,4 @@
-//! Saves items to the file `replaced.jsonl` when a pipeline overwrites or removes them in a cluster's old store.
+//! Saves items to the file `replaced.jsonl` when the first copy overwrites or removes them in a cluster's old store.
 //!
 //! After a failover, auth servers may have kept writing to the old store for a while. driftless cannot merge these
 //! writes into the new cluster. But an operator can look them up in the file, and re-enter the important ones.

@@ -38,7 +38,7 @@ pub struct View {
     /// Why the pipeline is not ready, or what it waits for. Empty otherwise.
     #[serde(default)]
     pub reason: String,
-    /// Number of key ranges in the first copy or resync that is running, or that ran last.
+    /// Number of key ranges in the copy, resync or repair that is running, or that ran last.
     #[serde(default)]
     pub ranges: usize,
     /// How many of `ranges` are finished.

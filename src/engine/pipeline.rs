@@ -97,8 +97,8 @@ impl Pipeline {
     }
 
     /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in
-    /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover always keeps the recorded number, because the previous
-    /// owner may still be writing.
+    /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover from another owner keeps the recorded number, because
+    /// that owner may still be writing.
     pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
         let Settings { scope, owner, takeover, .. } = &self.settings;
         let Some(record) = record else { return scope.lanes };

@@ -6,8 +6,8 @@ use crate::model::batch::Span;
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Row};
 
 /// An ordered selection of changes from batches. By the time a sink gets it, each key occurs only once. Bodies are not
-/// copied out of their batches. This struct stores only rewritten bodies: those converted for another backend, and
-/// patches merged with their rows.
+/// copied out of their batches. This struct stores only rewritten bodies, such as those converted for another backend
+/// and patches merged with their rows.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     batches: Vec<Arc<Batch>>,

@@ -27,8 +27,7 @@ use crate::source::Fut;
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
 /// page.
 const PAGE: usize = 20_000;
-/// How long a file must be unchanged before it counts as finished. There is no other sign, because Teleport writes
-/// without a temporary name.
+/// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// LIMIT: age after which an unfinished file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);

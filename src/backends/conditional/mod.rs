@@ -63,7 +63,7 @@ pub struct StoredStream<O> {
 
 /// The other streams that write to the same table or prefix.
 pub struct Neighbours<P> {
-    /// The name of each stream, and whether the operator started that stream with the option `force`.
+    /// The name of each stream, and whether it began on data that it did not write; see [`Claim::foreign`].
     pub streams: Vec<(String, bool)>,
     /// A token to detect that `streams` is out of date: it changes when another stream begins. A new stream's first
     /// claim fails if the token has changed since it was read.
@@ -98,7 +98,7 @@ pub trait Records: Send + Sync + 'static {
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
     /// Claims a lane: applies `takeover` to the records, in one transaction. `stored` holds the records as they were
-    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new stream that does not use the option `force`.
+    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new stream, and only if [`Claim::foreign`] is false.
     /// Returns the claimed lane, or `None` if another process has changed a record since it was read.
     fn claim(
         self: &Arc<Self>,

@@ -1,8 +1,9 @@
 //! Converts the items of Teleport's audit table to events and back. Pure.
 //!
 //! DynamoDB identifies an item by its key: `SessionID` and `EventIndex`. driftless identifies an event by its time and
-//! its id, a UUID. Invariant: a round trip through another backend changes neither an event's id nor an item's key. So
-//! a copy in the reverse direction recognizes the events that its destination already has.
+//! its id, a UUID. Invariant: an event keeps its id on a round trip through this table, and an item keeps its key on a
+//! round trip through another backend. So a copy in the reverse direction recognizes the events that its destination
+//! already has.
 //!
 //! | the event | its key | its id |
 //! |---|---|---|

@@ -129,7 +129,7 @@ impl Options {
     /// Returns how many read units a second this pipeline may use; `None` if there is no limit. `provisioned` is the
     /// table's provisioned read capacity. The table's `readers` share the limit equally. The limit is `read_limit`, if
     /// set. Otherwise, at a source, it is a third of `provisioned`, which leaves most of the capacity to the source's
-    /// own application. At a Teleport source, this default is also capped at [`SHARED_UNITS`].
+    /// own application. A Teleport source gets at most `SHARED_UNITS` by default, even if its table is on-demand.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Teleport).then_some(SHARED_UNITS);

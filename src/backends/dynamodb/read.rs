@@ -185,8 +185,8 @@ impl Reader {
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
-    /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. If the caller
-    /// needs no position to resume from, `cursor` must return `None`.
+    /// it out and returns `None`. The callback `cursor` maps the item's key to its position in a scan. It must return
+    /// `None` for a lookup, and for a scan that resumes by key.
     pub fn push(
         &self,
         keys: &Keys,

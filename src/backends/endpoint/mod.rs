@@ -68,7 +68,7 @@ fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> boo
 /// The backend-specific operations on one side of a pipeline. [`Endpoint`] describes most of them.
 pub(crate) trait Extension: Send + Sync {
     /// Returns the unique identity of the side's store, which does not depend on its name or address. `replay` must not
-    /// write to its journal's own source, so it checks that no partition name in the journal contains this identity.
+    /// write to its journal's own source, so it checks that no partition name in the journal begins with this text.
     fn identity(&self) -> Fut<'_, Option<String>>;
 
     /// Returns the side as a topic, if it is one.

@@ -4,7 +4,7 @@
 //! etcd reports a lease's remaining time in whole seconds. So the end that this module computes is up to three seconds
 //! late, but never early. The computed end changes only when the lease is renewed, so an unchanged row keeps the same
 //! body. etcd sends no event for a renewal, so a cached answer expires: after a third of the lease's remaining time, or
-//! after [`GOOD_FOR`] if that is sooner. This module never grants, keeps alive or revokes a lease.
+//! after `GOOD_FOR` if that is sooner. This module never grants, keeps alive or revokes a lease.
 //!
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 

@@ -235,8 +235,8 @@ impl Encoder {
         Ok(span)
     }
 
-    /// Appends the columns to `out` as JSON fields. Binary columns become base64. Returns where in `out` the last
-    /// binary value lies, not counting key columns.
+    /// Appends the columns to `out` as JSON fields. Returns the span in `out` of the last binary column's base64 text,
+    /// not counting key columns.
     fn write_fields<'v>(
         &self,
         fields: impl Iterator<Item = (usize, &'v Value)>,

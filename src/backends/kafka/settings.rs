@@ -20,7 +20,7 @@ const MAX_PARTITIONS: i64 = 64;
 /// LIMIT: characters in the name of a topic. Kafka allows 249, and the state topic's suffix `.driftless` has ten.
 const MAX_TOPIC: usize = 239;
 
-/// The settings of one side. An applier has one `KafkaSettings` for each partition (slice) that it reads. They all
+/// The settings of one side. An applier has one `KafkaSettings` for each partition (slice) of the topic. They all
 /// share one [`Topic`] and its connections.
 #[derive(Debug)]
 pub(super) struct KafkaSettings {

@@ -133,7 +133,7 @@ impl Topic {
         Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
     }
 
-    /// Creates the client for metadata requests. `pipeline` becomes part of the consumer group's default name.
+    /// Creates the metadata client without connecting. `pipeline` becomes part of the consumer group's default name.
     ///
     /// # Errors
     /// Config, for example if a certificate cannot be read.

@@ -10,8 +10,8 @@
 //! missing, that is a gap: driftless then compares all tables of the destination with the source.
 //!
 //! Invariants:
-//! - A schema change that driftless applies to the destination is not a gap: a column added without a table rewrite, a
-//!   new enum label, `TRUNCATE`.
+//! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
+//!   enum label, `TRUNCATE`.
 //! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
 //! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
 //!   repeats it at the destination.

@@ -3,7 +3,7 @@
 //!
 //! The temporary pipeline is named `<pipeline>-replay` or `<pipeline>-restore`. When it claims its stream, it saves the
 //! range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
-//! request until that run has finished. These commands never contact the configured source.
+//! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
 
 mod guard;
 mod wrappers;

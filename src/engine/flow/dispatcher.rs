@@ -98,7 +98,8 @@ impl Dispatcher {
     }
 
     /// Makes the lanes save the auth server heartbeats of `batch` in their checkpoints, so that the next process does
-    /// not mistake them for servers on the destination. Inside a source transaction, a later call saves them.
+    /// not mistake them for servers on the destination. Call it before you pass `batch` to the lanes. Inside a source
+    /// transaction, a later call saves the heartbeats.
     fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
         let Some(guard) = &self.guard else { return Ok(()) };
         guard.note(batch);

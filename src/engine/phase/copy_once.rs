@@ -139,7 +139,7 @@ async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64
     Ok(walk)
 }
 
-/// Makes the sink equal to the source. If `compares_all` is set, first writes the rows that are missing or different.
+/// Compares the sink with the source. If `compares_all` is set, first writes the rows that are missing or different.
 /// Then removes the rows that only the sink has, unless `keep_extra` is set. No tail runs, so these writes cannot
 /// overwrite a newer change. Returns the counts, and the digest of the keys that both sides have.
 async fn compare(

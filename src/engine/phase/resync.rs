@@ -28,8 +28,8 @@ use crate::pool::Pool;
 use crate::store::{Range, Store};
 
 /// LIMIT: pages to read in one window. A larger value keeps the window open longer, so more rows change meanwhile, and
-/// a crash repeats more work. A smaller value needs more requests for the source's head, one for each window. Some
-/// sources take seconds to answer such a request.
+/// a crash repeats more work. A smaller value needs more requests for the source's head, up to one per window.
+/// Some sources take seconds to answer such a request.
 const PAGES: usize = 64;
 
 /// A function that is called for each page of the source.

@@ -146,7 +146,7 @@ impl Hub {
     }
 
     /// Adds an entry to the frame index: a destination at the checkpoint `reached` can start at the frame `needs`.
-    /// Followers call this while they read the journal, because the index is empty after a restart.
+    /// Followers call this while they read the journal, because a new index holds only the journal's end.
     pub(super) fn note_progress(&self, reached: &Checkpoint, needs: u64) {
         self.lock().index.note(reached, needs.saturating_sub(1));
     }

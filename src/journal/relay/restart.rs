@@ -1,5 +1,5 @@
-//! Restarts a failed capture in the background. Without this task, a capture would restart only when a pipeline opens
-//! its tail, after a first copy that may take hours. Meanwhile the source could discard changes.
+//! Restarts a failed capture in the background. Without this task, the capture could stay down until the first copy
+//! ends, which may take hours. Meanwhile the source could discard changes.
 //!
 //! The task retries only after temporary errors, and continues where the journal ends. If the source no longer has the
 //! next changes, the task gives up. The next stream that needs the journal then records a gap and starts a capture.

@@ -1,8 +1,8 @@
 //! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
 //!
 //! An edit preserves the number of changes, their order and the marks. So all positions stay the same. A change that is
-//! left out keeps its index but has no effect. Only in a page of a scan can a filter remove such a change, because
-//! positions there are keys and not counts. An edit also removes left-out and replaced bytes from the batch's arena.
+//! left out keeps its index but has no effect. A filter can remove such a change only if no position counts changes: in
+//! the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's arena.
 
 use super::{Batch, Op, Row, Span, Steps};
 use crate::error::Result;
@@ -90,7 +90,7 @@ impl Batch {
     }
 
     /// Removes the left-out changes, and adds them to [`Batch::forgotten`]. Returns how many of them came after the
-    /// last remaining change. Only for rows of a scan, whose positions are keys and not counts.
+    /// last remaining change. Only for rows of a scan or of a lookup, where no position counts changes.
     pub fn forget_left_out(&mut self) -> u64 {
         let marks = &mut self.buffers.marks;
         assert!(self.steps != Steps::Ordinal || marks.is_empty(), "cannot remove changes: positions count them");

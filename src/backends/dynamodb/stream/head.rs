@@ -29,8 +29,7 @@ pub struct PendingHead {
     /// An empty page counts only if it was requested at this time or later.
     from: Instant,
     settle: Duration,
-    /// The time of the request for the head by DynamoDB's clock, in seconds. Taken from the first page that was
-    /// requested afterwards.
+    /// DynamoDB's time, in seconds, when it answered the first page that was requested after the request for the head.
     second: Option<i64>,
     passed: BTreeSet<String>,
 }

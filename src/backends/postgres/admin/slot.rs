@@ -165,7 +165,7 @@ pub fn statement(name: &str) -> String {
 }
 
 /// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
-/// open transactions to end. Meanwhile this function logs those transactions; see [`wait_and_log_blockers`].
+/// open transactions to end. Meanwhile this function logs those transactions; see `wait_and_log_blockers`.
 pub async fn create(conn: &mut ReplicationConn, monitor: &Client, name: &str, every: Duration) -> Result<Lsn> {
     const FAILOVER: &str = "(SNAPSHOT 'nothing', FAILOVER)";
     const ORDINARY: &str = "(SNAPSHOT 'nothing')";

@@ -3,8 +3,8 @@
 //! Driver sessions and replication connections use the same code up to the login. As in libpq, driftless tries the next
 //! server if a server is unreachable, is starting up or does not match `target_session_attrs`. If a server refuses the
 //! login, driftless tries no other server. If the TLS handshake fails or `pg_hba.conf` refuses the connection (28000),
-//! `sslmode` may allow a second attempt with TLS switched off or on. After a wrong password driftless never retries,
-//! because the retry could send the password unencrypted.
+//! `sslmode` may allow a second attempt with TLS switched off or on. After a wrong password driftless skips that
+//! second attempt, because it could send the password unencrypted.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -81,7 +81,7 @@ impl Run {
 }
 
 impl PgStore {
-    /// Reads a page by using a [`Run`]. If no index has the scan's order, all pages but the first are read this way.
+    /// Reads a page from a [`Run`]. If no index has the scan's order, a live store does so for all pages but the first.
     pub(super) async fn page_of_run(
         &self,
         range: &Range,

@@ -101,8 +101,8 @@ impl Bindings {
         Ok(target)
     }
 
-    /// Whether a commit may COPY directly into `target`. After a failed COPY, returns false for a number of calls, so
-    /// call it once per commit.
+    /// Whether a commit may COPY directly into `target`. After a COPY has failed on a duplicate key, returns false for
+    /// a number of calls, so call it once per commit.
     pub fn may_copy(&mut self, target: &Target) -> bool {
         match self.pauses.get_mut(&target.oid) {
             Some(pause) if pause.left > 0 => {
