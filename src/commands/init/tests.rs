@@ -239,7 +239,7 @@ fn bad_input_is_named_without_its_value() {
     assert!(try_init(&long, "us-west-2", &[]).unwrap().warnings[0].contains("63 characters"));
     let no_option = ("", "");
     for (cluster, to, option, expected) in [
-        ("- a", "/mnt", no_option, "cannot read input: it is neither"),
+        ("- a", "/mnt", no_option, "cannot read input: the file is neither"),
         ("auth_service: {enabled: no}", "/mnt", no_option, "`auth_service` is not enabled"),
         ("teleport: {data_dir: data}", "/mnt", no_option, "`data_dir` must be an absolute path"),
         ("teleport: {storage: planted-}", "/mnt", no_option, "`storage` must be a map of keys, found text"),
