@@ -31,13 +31,14 @@ fn copied(name: &str, site: &Site, items: usize) {
 
 #[test]
 fn clone_copies_every_attribute_and_later_deletes() {
-    let (source, sink) = (DynamoDb::create("from", &items(count())), DynamoDb::absent("to"));
+    let server = boto::fresh();
+    let (source, sink) = (DynamoDb::create_at(server, "from", &items(count())), DynamoDb::absent_at(server, "to"));
     let site = site("to_dynamodb", &source.yaml(), &sink.yaml());
     copied("to_dynamodb", &site, source.dump(now_us()).len());
     assert_exact(&source.dump(now_us()), &sink.dump(now_us()));
     // boto3 must see equal items in both tables, in every attribute including `Timestamp`.
     let all = |table: &str| {
-        let mut all: Vec<String> = server().items(table).iter().map(ToString::to_string).collect();
+        let mut all: Vec<String> = server.items(table).iter().map(ToString::to_string).collect();
         all.retain(|item| !item.contains("teleport.locks/") && !item.contains("/expired"));
         all.sort();
         all
@@ -53,11 +54,12 @@ fn clone_copies_every_attribute_and_later_deletes() {
     assert_exact(&source.dump(now_us()), &sink.dump(now_us()));
     // A keep-alive changes only the expiry.
     let later = serde_json::json!({"Value": boto::bytes(b"changed"), "Timestamp": {"N": "1775044800"}, "Expires": {"N": "3984120999"}});
-    server().write(&source.table, &[("/apps/foo".into(), Some(later))]);
+    server.write(&source.table, &[("/apps/foo".into(), Some(later))]);
     assert_eq!(site.run("verify", &[]).code, Some(4));
     site.done("clone", &[]);
     assert_eq!(sink.dump(now_us())["2f617070732f666f6f"].1, Some(3_984_120_999));
     assert_eq!(site.done("verify", &[])["equal"], true);
+    server.service.end();
 }
 
 #[test]
@@ -91,7 +93,7 @@ fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
 fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(count()));
-    let sink = DynamoDb::absent("sqlite");
+    let sink = DynamoDb::absent_at(boto::fresh(), "sqlite");
     let forth = site("from_sqlite", &source.yaml(), &sink.yaml());
     let expected = boto::lines(&source.dump(now_us()));
     copied("from_sqlite", &forth, expected.len());
@@ -100,12 +102,13 @@ fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
     let again = site("to_sqlite", &sink.yaml(), &back.yaml());
     copied("to_sqlite", &again, expected.len());
     assert_exact(&expected, &boto::lines(&back.dump(now_us())));
+    sink.server.service.end();
 }
 
 #[test]
 fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     let source = PgDb::create(pg::primary(), "to_dynamodb", &items(count()));
-    let sink = DynamoDb::absent("pg");
+    let sink = DynamoDb::absent_at(boto::fresh(), "pg");
     let site =
         site("from_postgresql", &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()), &sink.yaml());
     let running = site.start("run", &[]);
@@ -127,6 +130,7 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
         self::site("to_postgresql", &sink.yaml(), &format!("{{ type: postgresql, conn_string: {:?} }}", back.url()));
     copied("to_postgresql", &again, 300);
     assert_exact(&sink.dump(now_us()), &boto::lines(&back.dump(now_us())));
+    sink.server.service.end();
 }
 
 #[test]
