@@ -26,24 +26,25 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     };
     let taken = || site.done("journal ls", &[])["snapshots"].as_array().unwrap().len();
     let span = Duration::from_secs(pick(4, 20));
-    let measure = || {
+    let measure = |snapshots: usize| {
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         let clock = Clock::start(&source);
         let measured = delay(&sink, span);
+        // On a busy machine, the first snapshot may take longer than the measurement.
+        site.wait("the journal has a snapshot", PATIENCE, || taken() >= snapshots);
         clock.stop();
         assert!(program.stop(PATIENCE).success());
         measured
     };
     configure("never");
-    let without = measure();
+    let without = measure(0);
     assert_eq!(taken(), 0);
     configure("1s");
     // LIMIT: far from what is measured, so that a busy machine does not fail the test. A snapshot that
     // blocks changes does.
     let most = 5 * without + 200_000;
-    let with = measure_within(most, measure);
-    assert!(taken() > 0, "{}", site.log());
+    let with = measure_within(most, || measure(1));
     figure(
         "4.0",
         "snapshot-delay",
