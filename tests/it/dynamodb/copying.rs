@@ -31,7 +31,7 @@ fn copied(name: &str, site: &Site, items: usize) {
 
 #[test]
 fn clone_copies_every_attribute_and_later_deletes() {
-    let server = boto::fresh();
+    let server = boto::own();
     let (source, sink) = (DynamoDb::create_at(server, "from", &items(count())), DynamoDb::absent_at(server, "to"));
     let site = site("to_dynamodb", &source.yaml(), &sink.yaml());
     copied("to_dynamodb", &site, source.dump(now_us()).len());
@@ -93,7 +93,7 @@ fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
 fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(count()));
-    let sink = DynamoDb::absent_at(boto::fresh(), "sqlite");
+    let sink = DynamoDb::absent_at(boto::own(), "sqlite");
     let forth = site("from_sqlite", &source.yaml(), &sink.yaml());
     let expected = boto::lines(&source.dump(now_us()));
     copied("from_sqlite", &forth, expected.len());
@@ -108,7 +108,7 @@ fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
 #[test]
 fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     let source = PgDb::create(pg::primary(), "to_dynamodb", &items(count()));
-    let sink = DynamoDb::absent_at(boto::fresh(), "pg");
+    let sink = DynamoDb::absent_at(boto::own(), "pg");
     let site =
         site("from_postgresql", &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()), &sink.yaml());
     let running = site.start("run", &[]);

@@ -31,7 +31,7 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
         site.until_caught_up(PATIENCE);
         let clock = Clock::start(&source);
         let measured = delay(&sink, span);
-        // On a busy machine, the first snapshot may take longer than the measurement.
+        // In `make test` the machine is busy, so the first snapshot may take longer than the measurement.
         site.wait("the journal has a snapshot", PATIENCE, || taken() >= snapshots);
         clock.stop();
         assert!(program.stop(PATIENCE).success());
@@ -44,7 +44,8 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     // LIMIT: far from what is measured, so that a busy machine does not fail the test. A snapshot that
     // blocks changes does.
     let most = 5 * without + 200_000;
-    let with = measure_within(most, || measure(1));
+    let with = measure_within(most, || measure(pick(1, 0)));
+    assert!(taken() > 0, "{}", site.log());
     figure(
         "4.0",
         "snapshot-delay",

@@ -41,15 +41,20 @@ struct Caller {
 /// The server that all tests share.
 pub fn server() -> &'static Dynamo {
     static SERVER: OnceLock<&Dynamo> = OnceLock::new();
-    SERVER.get_or_init(fresh)
+    SERVER.get_or_init(own)
 }
 
 /// Starts another server without tables. The caller ends it.
 ///
 /// Use it to write thousands of items into a table with a stream. For each such write, DynamoDB Local reads the stream
 /// records of all its tables, so these items would slow every later test on the shared server.
+pub fn own() -> &'static Dynamo {
+    if is_off() { simulated(&json!({})) } else { fresh() }
+}
+
+/// Starts another DynamoDB Local without tables, for measurements. The caller ends it.
 pub fn fresh() -> &'static Dynamo {
-    Box::leak(Box::new(Dynamo::over(if is_off() { simulator_at(1, &json!({})) } else { local() })))
+    Box::leak(Box::new(Dynamo::over(local())))
 }
 
 /// Starts a simulator for one test. Its virtual time runs at real speed.
