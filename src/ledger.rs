@@ -7,7 +7,7 @@
 //! an earlier owner cannot commit any more.
 
 use crate::error::{Error, Result};
-use crate::model::{Claim, LaneRecord, PartitionId, StreamId, StreamRecord, bucket};
+use crate::model::{Claim, LaneRecord, PartitionId, Slice, StreamId, StreamRecord, bucket};
 
 /// What a sink's records say about a lane that a process wants to claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +64,32 @@ pub fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
         "cannot claim stream {}: the stream began as `{layout}`, but is now configured as `{}`; change the \
          configuration back, or give this pipeline another name or another destination",
         claim.stream, claim.scope.layout
+    )))
+}
+
+/// Fails if `claim` would add a second writer to `place`, a table or prefix to which the streams `writers` write.
+/// Slices of one pipeline may share a place, because each has its own keys.
+///
+/// # Errors
+/// Those of [`refuse_neighbour`].
+pub fn refuse_neighbours(claim: &Claim, place: &str, writers: impl IntoIterator<Item: AsRef<str>>) -> Result<()> {
+    writers
+        .into_iter()
+        .filter(|writer| !Slice::are_siblings(writer.as_ref(), claim.stream.as_str()))
+        .try_for_each(|writer| refuse_neighbour(claim, place, writer.as_ref()))
+}
+
+/// Fails if `claim` is not for the stream `writer`, which writes to `place`. A claim with [`Claim::foreign`] passes.
+///
+/// # Errors
+/// Config, with the name of the other stream.
+pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> {
+    if claim.foreign || writer == claim.stream.as_str() {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "cannot {claim}: {place} belongs to stream {writer}; to continue that stream, give this pipeline the same \
+         `name`; otherwise choose another destination"
     )))
 }
 
@@ -226,6 +252,29 @@ mod tests {
             Takeover::of(&claim(0, 1, Some(1), None), Some((&other, 0)), false).unwrap_err().fault(),
             Fault::Config
         );
+    }
+
+    #[test]
+    fn only_slices_of_one_pipeline_and_forced_streams_share_a_place() {
+        let cases = [
+            ("s", false, &[][..], None),
+            ("s", false, &["s"], None),
+            ("s", false, &["s", "other"], Some("other")),
+            ("s", true, &["other"], None),
+            ("s@0", false, &["s@1"], None),
+            ("s@0", false, &["s@1", "other@1"], Some("other@1")),
+            ("s@0", false, &["s"], Some("s")),
+            ("s", false, &["s@0"], Some("s@0")),
+        ];
+        for (stream, foreign, writers, neighbour) in cases {
+            let claim = Claim { stream: StreamId::new(stream), foreign, ..claim(0, 1, None, None) };
+            let refused = refuse_neighbours(&claim, "table t", writers).err();
+            assert_eq!(refused.is_some(), neighbour.is_some(), "{stream} {foreign} {writers:?}");
+            if let (Some(error), Some(neighbour)) = (refused, neighbour) {
+                assert_eq!(error.fault(), Fault::Config);
+                assert!(error.to_string().contains(&format!("table t belongs to stream {neighbour};")), "{error}");
+            }
+        }
     }
 
     #[test]

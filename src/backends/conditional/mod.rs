@@ -23,8 +23,8 @@ use std::time::Duration;
 pub use self::writer::{Answer, Lane};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
-use crate::ledger::{Takeover, refuse_if_claimed};
-use crate::model::{Claim, Finding, LaneRecord, Layout, Slice, StreamId, StreamRecord, Table};
+use crate::ledger::{Takeover, refuse_if_claimed, refuse_neighbours};
+use crate::model::{Claim, Finding, LaneRecord, Layout, StreamId, StreamRecord, Table};
 use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
@@ -172,18 +172,12 @@ impl<R: Records> ConditionalSink<R> {
         Ok((takeover, stored, None))
     }
 
-    /// Fails if another stream writes to the same table or prefix. Streams of the same pipeline may share it, see
-    /// [`Slice::are_siblings`].
+    /// Fails if another stream writes to the same table or prefix. See [`refuse_neighbours`] for the exceptions.
     async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.stream).await?;
         let Target { name, noun, .. } = self.records.target();
-        match found.streams.iter().find(|(other, _)| !Slice::are_siblings(other, claim.stream.as_str())) {
-            None => Ok(found.proof),
-            Some((other, _)) => Err(Error::config(format!(
-                "cannot {claim}: {noun} {name:?} belongs to stream {other}; to continue that stream, give this \
-                 pipeline the same `name`; otherwise choose another {noun}"
-            ))),
-        }
+        refuse_neighbours(claim, &format!("{noun} {name:?}"), found.streams.iter().map(|(stream, _)| stream))?;
+        Ok(found.proof)
     }
 
     async fn take(&self, claim: &Claim) -> Result<(LaneRecord, Box<dyn Writer>)> {

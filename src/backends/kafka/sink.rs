@@ -81,14 +81,10 @@ impl KafkaSink {
         let metadata = self.topic.read()?;
         if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
-            let other = state.stream.as_ref().filter(|other| other.name != claim.stream.as_str() && !claim.foreign);
             let topic = &self.topic.options.topic;
-            if let Some(other) = other {
-                return Err(Error::config(format!(
-                    "cannot {claim}: topic {topic} belongs to stream {}; to continue that stream, give this pipeline \
-                     the same `name`; otherwise choose another topic",
-                    other.name
-                )));
+            // A topic stores the record of one stream, so not even slices of one pipeline can share it.
+            if let Some(writer) = &state.stream {
+                ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
             }
             if state.contents != ours {
                 return Err(Error::config(format!(

@@ -14,7 +14,7 @@ use super::fault::fault;
 use crate::error::{Error, Result};
 use crate::ledger::{self, CommitState, LaneState};
 use crate::model::{
-    Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, Slice, StreamId, StreamMark, StreamRecord,
+    Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord,
 };
 
 pub(super) struct Lane {
@@ -91,8 +91,8 @@ pub fn mark_replaced(connection: &Connection) -> Result<()> {
 }
 
 /// Checks whether a claim is allowed, and returns the lane's current record, if there is one. Fails if the stream began
-/// with other backends, layouts or prefixes. Also fails if another stream writes to this destination, with two
-/// exceptions: [`Claim::foreign`] is set, or both streams are slices (shares of the keys) of one pipeline.
+/// with other backends, layouts or prefixes. Also fails if another stream writes to this destination; see
+/// [`ledger::refuse_neighbours`].
 ///
 /// # Errors
 /// Config.
@@ -102,13 +102,7 @@ pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
         .prepare(text)
         .and_then(|mut query| query.query_map([claim.stream.as_str()], |row| row.get(0))?.collect());
     let others: Vec<String> = others.map_err(|error| fault(attempt, error))?;
-    let other = others.iter().find(|other| !Slice::are_siblings(other, claim.stream.as_str()));
-    if let (Some(other), false) = (other, claim.foreign) {
-        return Err(Error::config(format!(
-            "cannot {attempt}: the destination belongs to stream {other}; to continue that stream, give this pipeline \
-             the same `name`; otherwise choose another destination"
-        )));
-    }
+    ledger::refuse_neighbours(claim, "the destination", others)?;
     let found = lane(connection, &claim.stream, claim.lane)?;
     if let Some(found) = &found {
         ledger::refuse_other_layout(claim, &found.scope.layout)?;

@@ -13,8 +13,9 @@ use super::claim::LOCK;
 use crate::backends::postgres::conn::translate;
 use crate::backends::postgres::ddl;
 use crate::backends::postgres::writer::session::Session;
-use crate::error::{Error, Result};
-use crate::model::{Claim, Slice};
+use crate::error::Result;
+use crate::ledger;
+use crate::model::Claim;
 
 /// Makes stream `$2` the owner of table `$1`, if the table has no owner or its owner no longer exists.
 const TAKE: &str = "\
@@ -42,14 +43,14 @@ pub async fn take_table(session: &Session, claim: &Claim, has_record: bool) -> R
     }
     let table = ddl::qualified(&session.schema, "kv");
     client.execute(TAKE, &[&table, &stream]).await.map_err(broken)?;
-    if !has_record && !claim.foreign {
+    if !has_record {
         refuse_neighbours(session, claim).await?;
     }
     Ok(true)
 }
 
-/// Fails if another stream already writes to the table `kv`. Exception: sibling streams may share the table. They
-/// belong to one pipeline, and read different partitions of a topic. Schema `driftless` and its tables must exist.
+/// Fails if another stream already writes to the table `kv`. See [`ledger::refuse_neighbours`] for the exceptions.
+/// Schema `driftless` and its tables must exist.
 ///
 /// # Errors
 /// Config if the table belongs to another stream.
@@ -57,11 +58,5 @@ pub async fn refuse_neighbours(session: &Session, claim: &Claim) -> Result<()> {
     let (table, stream) = (ddl::qualified(&session.schema, "kv"), claim.stream.as_str());
     let others = session.client.query_scalar(NEIGHBOUR, &[&table, &stream]).await;
     let others: Vec<String> = others.map_err(|error| translate(&error, claim))?;
-    match others.iter().find(|other| !Slice::are_siblings(other, stream)) {
-        None => Ok(()),
-        Some(other) => Err(Error::config(format!(
-            "cannot {claim}: table {table} of the destination belongs to stream {other}; to continue that stream, \
-             give this pipeline the same `name`; otherwise choose another destination"
-        ))),
-    }
+    ledger::refuse_neighbours(claim, &format!("table {table} of the destination"), others)
 }

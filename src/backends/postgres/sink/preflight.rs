@@ -25,7 +25,7 @@ pub async fn preflight(
     let mut refused = Vec::new();
     let admitted = match ledger::inspect(&session.client, &claim.stream).await? {
         Some(record) => crate::ledger::refuse_other_layout(claim, &record.scope.layout),
-        None if destination.layout == Layout::Raw || claim.foreign => Ok(()),
+        None if destination.layout == Layout::Raw => Ok(()),
         None if ledger::is_complete(&session.client).await? => ownership::refuse_neighbours(&session, claim).await,
         None => Ok(()),
     };
