@@ -87,6 +87,7 @@ impl Front {
     }
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
+    #[cfg(test)]
     pub(super) fn use_keys(&mut self, keys: Keys) -> Result<()> {
         self.roll()?;
         self.options.keys = keys;

@@ -215,19 +215,16 @@ impl Writer {
         front.note(&Note::Forgot(positions), now)
     }
 
-    /// Records that the source may discard its history up to `upto`.
-    ///
-    /// # Errors
-    /// Transient, when the write buffer is full; Config, after the disk failed.
-    pub fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
+    /// Records that the source may discard its history up to `upto`. Readers must accept this record of
+    /// the format, but the product does not write it.
+    #[cfg(test)]
+    pub(super) fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
         self.front().note(&Note::Released(upto.clone()), now)
     }
 
     /// Replaces the keys. The next record begins a new segment, which is encrypted with the current key of `keys`.
-    ///
-    /// # Errors
-    /// Config, after the disk failed.
-    pub fn use_keys(&self, keys: Keys) -> Result<()> {
+    #[cfg(test)]
+    pub(super) fn use_keys(&self, keys: Keys) -> Result<()> {
         self.front().use_keys(keys)
     }
 
