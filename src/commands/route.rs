@@ -203,11 +203,11 @@ impl Route {
         format!("{}\n{}\n", self.source.describe(), self.sink.describe())
     }
 
-    /// Fails if the process that runs this pipeline has a different source or destination. This happens if two
+    /// Fails if the pipeline's state folder records a different source or destination. This happens if two
     /// configuration files use the same `state_dir` and the same name, for example because neither sets `name`.
     ///
     /// # Errors
-    /// Config, with the sides that the running process has.
+    /// Config, with the sides that the state folder records.
     pub fn refuse_other_sides(&self) -> Result<()> {
         let (known, ours) = (self.local.sides(), self.sides());
         if known.is_empty() || known == ours {
@@ -215,7 +215,7 @@ impl Route {
         }
         let in_one_line = |sides: &str| sides.trim_end().replace('\n', " to ");
         Err(Error::config(format!(
-            "cannot ask the process that runs {}: that process copies {}, but this configuration copies {}; give one \
+            "cannot use the state folder of {}: its pipeline copies {}, but this configuration copies {}; give one \
              of the two configuration files another `name`",
             self.stream,
             in_one_line(&known),
