@@ -3,7 +3,6 @@
 //! Invariant: frames wait in the order of their sequences, each in its segment. The waiting bytes are bounded: at the
 //! limit, a caller gets an error before any of its data is taken. Does no I/O.
 
-use super::crypt::Keys;
 use super::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
 use super::frame::Sealer;
 use super::pieces::Piece;
@@ -88,7 +87,7 @@ impl Front {
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
     #[cfg(test)]
-    pub(super) fn use_keys(&mut self, keys: Keys) -> Result<()> {
+    pub(super) fn use_keys(&mut self, keys: super::crypt::Keys) -> Result<()> {
         self.roll()?;
         self.options.keys = keys;
         Ok(())
