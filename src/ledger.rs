@@ -118,8 +118,8 @@ pub struct Takeover {
     pub lane: Option<LaneRecord>,
     /// Whether the claim gives all lanes new records, which begins a new division.
     pub divides: bool,
-    /// The highest epoch in any earlier division; 0 in the first division. All epochs of the current division are
-    /// higher.
+    /// The highest epoch that any lane had before the lanes last got new records; 0 if that never happened. All
+    /// current epochs are higher.
     pub floor: u64,
     /// Whether the destination held data that the stream did not write; see [`Claim::foreign`].
     pub foreign: bool,

@@ -184,7 +184,7 @@ fn refuse_topics(config: Config) -> Result<Config> {
     match config.pipelines.iter().find(|pipeline| pipeline.has_topic()) {
         None => Ok(config),
         Some(pipeline) => Err(Error::config(format!(
-            "cannot fail over pipeline {}: this command does not work through a topic; choose other pipelines with \
+            "cannot fail over pipeline {}: this command does not support Kafka; choose other pipelines with \
              `-p`, or follow the steps in docs/kafka.md",
             Slice::pipeline(&pipeline.name)
         ))),

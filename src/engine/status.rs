@@ -227,8 +227,8 @@ impl Lag {
         self.open.push_back(Head { since: before.unwrap_or(now), asked, checkpoint: head });
     }
 
-    /// Returns the age of the oldest head that `frontier` has not reached, or the duration of the source's silence if
-    /// that is longer.
+    /// Returns the lag: the time since the source first reported a head that `frontier` has not reached. If the source
+    /// has been silent for longer, returns that duration.
     pub fn lag(&mut self, now: Duration, frontier: &Checkpoint) -> Duration {
         // A frontier that covers a head has also passed all earlier ones. Do not check those: they may name partitions
         // that the frontier has forgotten.

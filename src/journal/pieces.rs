@@ -56,8 +56,8 @@ impl Piece {
             // `reached` comes from an earlier stream of the source, and this stream does not have that position. So the
             // journal may or may not have this transaction already.
             return Err(Error::bug(format!(
-                "cannot write to the journal: it ends at {} {reached}, but the source now sends a transaction that \
-                 begins before that position and ends after it",
+                "cannot write to the journal: its last position, {} {reached}, lies inside a transaction that the \
+                 source now sends",
                 batch.partition
             )));
         };

@@ -51,8 +51,8 @@ pub enum Position {
     Start,
     /// A position within the partition: the transaction boundary `at`, plus `ordinal` changes of the next transaction.
     At {
-        /// The boundary: bytes that sort in the order of the partition. Status shows them as they are, so backends
-        /// choose readable ones (`00000000/0153B248`). Empty means the start of the partition.
+        /// A point between two transactions. Later points have bytes that sort higher. Status shows the bytes as they
+        /// are, so backends choose readable ones (`00000000/0153B248`). Empty means the start of the partition.
         at: Arc<[u8]>,
         /// Number of changes between the boundary and this position. It is 0 unless a sink has to split a source
         /// transaction into several commits.

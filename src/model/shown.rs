@@ -23,8 +23,8 @@ pub fn shown(table: &str, key: &[u8]) -> String {
     }
 }
 
-/// Returns the first component of a key with both slashes: `/nodes/` for `/nodes/a`. Returns `None` if a slash is
-/// missing, or if the component does not look like the name of a class of items.
+/// Returns a key's first component and the slashes around it: `/nodes/` for `/nodes/a`. The component must be 1 to 39
+/// letters, digits, `_`, `-` or `.`. Returns `None` for any other key.
 pub fn family(key: &[u8]) -> Option<&str> {
     let end = 1 + key.strip_prefix(b"/")?.iter().position(|byte| *byte == b'/')?;
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');

@@ -92,7 +92,7 @@ impl Grants {
         tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
     }
 
-    /// Records that the lease still had its intended end in the Raft term `term`.
+    /// Records that the lease still had its planned expiry time in the Raft term `term`.
     pub fn confirm(&self, lease: i64, term: u64) {
         if let Some((_, seen)) = lock(&self.tracked).get_mut(&lease) {
             *seen = (*seen).max(term);

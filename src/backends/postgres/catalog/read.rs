@@ -169,9 +169,11 @@ pub(super) async fn kv_required(client: &Client) -> Result<u32> {
     })
 }
 
-/// Finds the tables that the patterns cover, and the tables that inherit from them. Partitions do not count as tables.
-/// Returns the object ids of the tables found, and the refusals. Refuses a view, foreign table or partition that a
-/// pattern names exactly. Also refuses a matching partition if no pattern covers its root table.
+/// Returns the object ids of the tables that the patterns cover, and of the tables that inherit from them. A
+/// partitioned table counts as one table.
+///
+/// Also returns a refusal for each view, foreign table or table partition that a pattern names exactly. A table
+/// partition that only matches a pattern is refused if no pattern covers its root table.
 pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(Vec<u32>, Vec<Refusal>)> {
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());

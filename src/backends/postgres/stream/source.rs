@@ -88,7 +88,7 @@ impl PostgresSource {
             *held = Some((self.feed.session(&Session::ADMIN).await?, HeadTracker::default()));
         }
         let Some((client, ended)) = held.as_mut() else {
-            return Err(Error::bug("cannot read the source's head: the session that was just opened is missing"));
+            return Err(Error::bug("cannot read the source's head: driftless has no connection for it"));
         };
         let at = ended.ask(client).await?;
         // The caller may wait for the tail to reach this head, so ask the server for its position more often.

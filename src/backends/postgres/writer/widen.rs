@@ -42,7 +42,7 @@ pub async fn widen(session: &Session, destination: &Destination, target: &Target
         let sql = add(&target.sql, column, older);
         if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
-                return Err(Error::transient(format!("cannot {attempt}: another stream has just added the column")));
+                return Err(Error::transient(format!("cannot {attempt}: another process has just added that column")));
             }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
