@@ -18,6 +18,10 @@ use super::until::until;
 const UNPRIVILEGED: u32 = 65534;
 /// Password of the superuser `postgres`, planted so that leaks of it can be searched for.
 pub const PASSWORD: &str = "planted-password-7f3a";
+/// The SCRAM verifier of [`PASSWORD`] (RFC 5803), with one iteration. The usual 4 096 cost each login 10 ms, and a test
+/// run logs in more than 10 000 times. Roles that tests create keep the usual number.
+const VERIFIER: &str = "SCRAM-SHA-256$1:ZHJpZnRsZXNzLXRlc3RzLg==\
+    $pNuNTICFIXmpNdNk0QNrxswxD/xPFYsfQGK/OpTpd+0=:2WnSwjiaarUcN98KWH0U3hHgl8RQWZeVWK1RuPKOfPk=";
 /// Settings of the shared instances. Each new database causes a checkpoint, after which whole pages would fill the WAL.
 const SHARED: &[&str] = &["full_page_writes=off"];
 
@@ -92,7 +96,7 @@ impl Pg {
         let (data, log, password) = (root.join("data"), root.join("log"), root.join("password"));
         let log =
             super::scale::kept_logs().map_or(log, |kept| kept.join(format!("server-{name}-{}", std::process::id())));
-        std::fs::write(&password, PASSWORD).unwrap();
+        std::fs::write(&password, VERIFIER).unwrap();
         if is_root() {
             for path in [&root, &password] {
                 std::os::unix::fs::chown(path, Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
