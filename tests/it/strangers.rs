@@ -254,7 +254,8 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
     }
     stream(true);
     let raw = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
-    let yaml = |name: &str, from: &str| format!("name: {name}\nsrc: {}\ndst: {}\n", raw(from), raw(&sink));
+    let source = |table: &str| raw(table).replace(" }", ", stream_settle: 100ms }");
+    let yaml = |name: &str, from: &str| format!("name: {name}\nsrc: {}\ndst: {}\n", source(from), raw(&sink));
     let first = Site::new("merged1-dynamodb", &yaml("merged1", &one));
     let second = Site::new("merged2-dynamodb", &format!("{}force: true\n", yaml("merged2", &other)));
     follow(&first);
