@@ -39,7 +39,9 @@ else
 fi
 
 echo "building the $name server $version for the tests (a minute or two, once)"
-if ! (cd "$fixture" && "$go" build -mod=readonly -buildvcs=false -trimpath -ldflags "-s -w" -o "$server.new" "$package") >"$work/log" 2>&1; then
+# Debug information and frequent garbage collection would only slow the compiler down.
+options=(-mod=readonly -buildvcs=false -trimpath -gcflags all=-dwarf=false -ldflags "-s -w")
+if ! (cd "$fixture" && GOGC=400 "$go" build "${options[@]}" -o "$server.new" "$package") >"$work/log" 2>&1; then
   tail -n 20 "$work/log" >&2
   echo "the $name server $version could not be built from $fixture" >&2
   exit 1
