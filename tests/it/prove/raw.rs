@@ -193,7 +193,8 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
 #[test]
 fn table_made_later_is_copied_within_a_minute() {
     const MINUTE: Duration = Duration::from_secs(60);
-    let source = PgDb::empty(pg::primary(), "later");
+    // On a shared server, a long transaction of another test would postpone the copy of a new table.
+    let source = PgDb::empty(pg::own("later", &[]), "later");
     let sink = PgDb::empty(pg::secondary(), "later");
     pgbench(source.server, &source.name, &["-i", "-q", "-s", "1"]);
     source.run("alter table pgbench_history add id bigserial primary key");
@@ -251,7 +252,8 @@ fn table_made_later_is_copied_within_a_minute() {
 #[test]
 fn new_tables_that_need_an_operator_block_only_a_first_start() {
     const MINUTE: Duration = Duration::from_secs(60);
-    let source = PgDb::empty(pg::primary(), "blocked");
+    // On a shared server, a long transaction of another test would postpone the copy of a new table.
+    let source = PgDb::empty(pg::own("blocked", &[]), "blocked");
     let (sink, other) = (PgDb::empty(pg::secondary(), "blocked"), PgDb::empty(pg::secondary(), "refused"));
     source.run("create table public.old (id int primary key); insert into old values (1)");
     let running = site("blocked", &source, &sink, "");
