@@ -151,15 +151,29 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
     let program = case.start();
     case.until_consistent("a consistent first copy");
     observer.count();
-    let before = writer.versions.load(std::sync::atomic::Ordering::Relaxed);
+    let newest = || writer.versions.load(std::sync::atomic::Ordering::Relaxed);
+    let before = newest();
     program.kill();
     case.tail_kills(wanted.tail, &mut histogram);
     case.commit_kills(wanted.commit_in_flight, &mut histogram);
     case.healing_kills(wanted.healing, &mut histogram);
-    let program = case.start();
-    case.until_consistent("a consistent copy after the last kill");
+    // The observer misses the versions that are overwritten during a resync, and a busy machine resyncs slowly. So the
+    // kills continue until the observer has seen enough. In a run of all tests, it cannot look as often.
+    let (enough, deadline) = (pick(0.2, 0.5), Instant::now() + patience());
+    let program = loop {
+        let program = case.start();
+        case.until_consistent("a consistent copy after a kill");
+        let share = || observer.seen_above(before) as f64 / (newest() - before + 1) as f64;
+        if within(Duration::from_secs(5), || share() >= enough) {
+            break program;
+        }
+        assert!(Instant::now() < deadline, "the observer saw too few versions to prove anything: {}", share());
+        program.kill();
+        histogram.tail += 1;
+    };
     let written = writer.finish() - before;
     case.site.until_caught_up(patience());
+    let caught = observer.seen_above(before);
     let seen = observer.finish();
     source.assert_in(sink);
     let verdict = case.site.done("verify", &[]);
@@ -170,11 +184,7 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
     if source.has_one_order() {
         assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible");
     }
-    // Versions from before the count do not belong to its period.
-    let caught = seen.versions.iter().filter(|version| **version > before).count();
     let share = caught as f64 / written as f64;
-    // In a run of all tests, the observer cannot look as often.
-    assert!(share >= pick(0.2, 0.5), "the observer saw too few versions to prove anything: {share}");
     let half = if source.has_one_order() { ", no half transaction" } else { "" };
     format!(
         "{histogram:?}, sink equals source; {} looks, {caught} of {written} hot versions seen ({:.0} %), none went back{half}",

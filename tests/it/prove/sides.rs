@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -488,16 +488,18 @@ pub struct Seen {
 pub struct Observer {
     stop: Arc<AtomicBool>,
     watch: Arc<AtomicBool>,
-    thread: JoinHandle<Seen>,
+    seen: Arc<Mutex<Seen>>,
+    thread: JoinHandle<()>,
 }
 
 impl Observer {
     /// Starts reading. What it sees counts only after [`Observer::count`].
     pub fn start(side: &Side) -> Self {
         let (stop, watch) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (side, told, counts) = (side.clone(), Arc::clone(&stop), Arc::clone(&watch));
-        let thread = std::thread::spawn(move || observe(&side, &told, &counts));
-        Self { stop, watch, thread }
+        let seen = Arc::<Mutex<Seen>>::default();
+        let (side, told, counts, shared) = (side.clone(), Arc::clone(&stop), Arc::clone(&watch), Arc::clone(&seen));
+        let thread = std::thread::spawn(move || observe(&side, &told, &counts, &shared));
+        Self { stop, watch, seen, thread }
     }
 
     /// The sink is consistent: from now on, no key may go back.
@@ -505,14 +507,19 @@ impl Observer {
         self.watch.store(true, Ordering::Relaxed);
     }
 
+    /// The number of versions above `version` that the observer has seen so far.
+    pub fn seen_above(&self, version: u64) -> usize {
+        self.seen.lock().unwrap().versions.iter().filter(|seen| **seen > version).count()
+    }
+
     pub fn finish(self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap()
+        self.thread.join().unwrap();
+        std::mem::take(&mut self.seen.lock().unwrap())
     }
 }
 
-fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool) -> Seen {
-    let mut seen = Seen::default();
+fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool, seen: &Mutex<Seen>) {
     let mut newest: HashMap<String, u64> = HashMap::new();
     let mut look = looker(side);
     while !told.load(Ordering::Relaxed) {
@@ -526,6 +533,7 @@ fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool) -> Seen {
         if !counted {
             continue;
         }
+        let mut seen = seen.lock().unwrap();
         seen.looks += 1;
         let mut pairs: HashMap<String, Vec<u64>> = HashMap::new();
         for (key, version) in rows {
@@ -545,7 +553,6 @@ fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool) -> Seen {
             }
         }
     }
-    seen
 }
 
 pub type Look = Box<dyn FnMut() -> Option<Vec<(String, u64)>>>;
