@@ -94,7 +94,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     std::fs::rename(folder.path().join("src"), &away).unwrap();
 
     // The process sleeps while another machine promotes the copy. It writes nothing when it wakes.
-    running.freeze();
+    running.freeze_between_transactions();
     let other = Site::new(&format!("{name}-b"), &there);
     assert_eq!(other.run("gate", &[]).code, Some(1), "the copy is no live store yet");
     let refused = other.run("reverse", &[]);

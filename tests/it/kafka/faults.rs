@@ -211,10 +211,7 @@ fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
     other
         .wait("both processes apply partitions", PATIENCE, || applied_by(&other) > 0 && applied_by(&chain.applier) > 0);
 
-    // A process that is frozen within a transaction would hold the lock of the SQLite file.
-    let lock = crate::sqlite::Locked::by_another_process(&chain.sink.file(), "begin immediate");
-    first.freeze();
-    drop(lock);
+    first.freeze_between_transactions();
     let frozen = Instant::now();
     chain.change(1);
     other.wait("the other process has all changes", PATIENCE, || {

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -192,7 +191,7 @@ impl<'a> Direction<'a> {
         let writer = std::thread::spawn(move || write(&side, round, &shared));
         self.lose_under_load(&writer, &control, trouble);
         if trouble == Trouble::Asleep {
-            self.freeze(&running);
+            running.freeze_between_transactions();
         }
         let (receipt, seconds) = self.promote(trouble);
         assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("lost")));
@@ -218,20 +217,6 @@ impl<'a> Direction<'a> {
         self.copy.side.unset(&format!("{ONCE}{round}/1"));
         [self.live, self.copy].iter().for_each(|store| store.side.unset(HEARTBEAT));
         Round { seconds, at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0), checked: due.len() }
-    }
-
-    /// Freezes the running process. Inside a transaction of SQLite it would lock every program out of the file, until
-    /// an operator kills it. So for SQLite this chooses a moment between two transactions.
-    fn freeze(&self, running: &Running) {
-        self.site.wait("the process sleeps", PATIENCE, || {
-            running.freeze();
-            let Side::Sqlite(db) = &self.copy.side else { return true };
-            let locks = Command::new("sqlite3").arg(db.file()).arg("begin exclusive; rollback").output().unwrap();
-            if !locks.status.success() {
-                running.thaw();
-            }
-            locks.status.success()
-        });
     }
 
     /// Fails unless the old process ends, and the old configuration is refused.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::until::within;
+use super::until::{until, within};
 use super::{scale, secrets};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
@@ -273,6 +273,26 @@ impl Running {
     /// Freezes the process with SIGSTOP. It does not notice.
     pub fn freeze(&self) {
         self.signal(rustix::process::Signal::STOP);
+    }
+
+    /// Freezes the process while it has no transaction open in a SQLite backend. Otherwise it would keep its lock, and
+    /// block every other program that uses the file.
+    pub fn freeze_between_transactions(&self) {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+        until("the process is frozen without a lock", || {
+            self.freeze();
+            let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped).unwrap();
+            let process = PathBuf::from(format!("/proc/{}", self.pid()));
+            let is_locked = std::fs::read_dir(process.join("fd")).unwrap().map(Result::unwrap).any(|open| {
+                let details = std::fs::read_to_string(process.join("fdinfo").join(open.file_name())).unwrap();
+                details.contains("lock:") && std::fs::read_link(open.path()).unwrap().ends_with("sqlite.db")
+            });
+            if is_locked {
+                self.thaw();
+            }
+            !is_locked
+        });
     }
 
     /// Lets a frozen process continue (SIGCONT).

@@ -89,7 +89,7 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     while versions() < written + 12 {
         std::thread::sleep(Duration::from_millis(2));
     }
-    owner.freeze();
+    owner.freeze_between_transactions();
     let begun = Instant::now();
     second.until("the second replicator has taken over", PATIENCE, |status| status["consistent"] == true);
     let took = begun.elapsed().as_secs_f64();
