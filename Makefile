@@ -12,7 +12,7 @@ export PATH := $(PATH):$(HOME)/.cargo/bin
 
 CARGO ?= cargo
 # The demo needs one backend, which builds in half of the time.
-DEMO := --locked --bin driftless --no-default-features --features sqlite
+DEMO := --locked --profile demo --bin driftless --no-default-features --features sqlite
 # How many seeds `make sim` runs.
 SEEDS ?= 1000
 # The simulation derives some of its seeds from the commit. So each commit tests new seeds, and can repeat them.
