@@ -185,6 +185,7 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
         assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible");
     }
     let share = caught as f64 / written as f64;
+    assert!(share >= enough, "the observer saw too few versions to prove anything: {share}");
     let half = if source.has_one_order() { ", no half transaction" } else { "" };
     format!(
         "{histogram:?}, sink equals source; {} looks, {caught} of {written} hot versions seen ({:.0} %), none went back{half}",
