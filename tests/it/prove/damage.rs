@@ -121,6 +121,7 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
     let mut caught = Vec::new();
     let mut halves = 0;
     for (observer, name) in observers.into_iter().zip(&case.names) {
+        caught.push(observer.seen_above(before));
         let mut seen = observer.finish();
         // A resync repairs page by page, so transactions may be visible in part until the stream is consistent again.
         let gaps = case.gaps(name);
@@ -131,7 +132,6 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         seen.half_seen.retain(|_| *outside.next().unwrap());
         assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back; {}", case.tail());
         assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible; {}", case.tail());
-        caught.push(seen.versions.iter().filter(|version| **version > before).count());
     }
     let Tally { kills, harms, losses, read_again, resynced, needless, unready } = &case.tally;
     let count: u32 = harms.values().sum();
