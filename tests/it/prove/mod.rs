@@ -38,7 +38,5 @@ pub mod sides;
 mod standby;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
 mod table;
-#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
-mod upgrade;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod vandal;
