@@ -8,9 +8,9 @@ use std::path::PathBuf;
 /// A word inside every secret that a test plants (values, keys, passwords), so that one search finds any leak.
 pub const PLANTED: &str = "planted-";
 
-/// Whether proofs run at full size (`DRIFTLESS_PROVE=1`).
+/// Whether proofs run at full size (`--features prove`). Only then may a test bound a time, a rate or memory.
 pub fn full() -> bool {
-    std::env::var_os("DRIFTLESS_PROVE").is_some_and(|value| value == "1")
+    cfg!(feature = "prove")
 }
 
 /// Picks the size for this run.
