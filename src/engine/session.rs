@@ -151,7 +151,7 @@ async fn pin(
     // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
     let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
     upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(count).await?));
-    if resync && !cfg!(mutate = "sweep_not_durable") {
+    if resync {
         upto.push((WalkId::Sweep(generation).id(), Position::Start));
     }
     claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;

@@ -209,16 +209,14 @@ impl State {
         let record = record.filter(|lane| lane.epoch == sent.epoch);
         let fenced = || Error::fenced("another process has claimed the lane").during(attempt());
         let record = record.ok_or_else(fenced)?;
-        if !(late && cfg!(mutate = "late_twin_accepted")) {
-            // `sent.highest_sent` is out of date for a delayed commit: its writer may have sent more commits since.
-            let highest_sent = if late { record.number } else { sent.highest_sent };
-            match CommitState::of(record.number, commit.number, highest_sent) {
-                Ok(CommitState::Landed) => return Ok(()),
-                _ if sent.lacks_stage => {
-                    return Err(Error::new(Fault::StageLost, "the staged changes are gone").during(attempt()));
-                }
-                other => drop(other.map_err(|error| error.during(attempt()))?),
+        // `sent.highest_sent` is out of date for a delayed commit: its writer may have sent more commits since.
+        let highest_sent = if late { record.number } else { sent.highest_sent };
+        match CommitState::of(record.number, commit.number, highest_sent) {
+            Ok(CommitState::Landed) => return Ok(()),
+            _ if sent.lacks_stage => {
+                return Err(Error::new(Fault::StageLost, "the staged changes are gone").during(attempt()));
             }
+            other => drop(other.map_err(|error| error.during(attempt()))?),
         }
         let all: Vec<&Changes> = sent.staged.iter().map(|staged| &**staged).chain([&commit.changes]).collect();
         // A patch fails if its row is missing, and then no part of the commit may be visible. So a commit with patches

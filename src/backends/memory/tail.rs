@@ -75,7 +75,7 @@ impl MemoryTail {
             let shard = &shards[index];
             let delivered = self.delivered(&shard.id);
             let begun = shard.parents.iter().all(|parent| self.delivered(parent).ended);
-            if delivered.ended || !(begun || cfg!(mutate = "child_before_parents")) {
+            if delivered.ended || !begun {
                 continue;
             }
             if delivered.transaction < shard.trimmed {

@@ -398,7 +398,6 @@ impl Data {
     pub(super) fn head(&self) -> Checkpoint {
         let end = |shard: &Shard| match shard.last {
             _ if shard.closed => Position::End,
-            0 if cfg!(mutate = "wrong_head_of_empty") => position_after(0),
             0 => Position::Start,
             last => position_after(last),
         };

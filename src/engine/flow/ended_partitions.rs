@@ -31,7 +31,7 @@ pub struct Step {
 impl Step {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
         let marks = partitions.iter().map(|partition| (StreamMark::Ended(partition.as_str()).id(), Position::End));
-        let upto = if cfg!(mutate = "forget_in_one_step") { Vec::new() } else { marks.collect() };
+        let upto = marks.collect();
         (!partitions.is_empty()).then_some(Self { forget: partitions, upto })
     }
 }
@@ -94,7 +94,7 @@ impl EndedPartitions {
             return Some(Step { forget: marks, upto: Vec::new() });
         }
         let knows_all = head.iter().all(|(partition, _)| frontier.names(partition));
-        if !knows_all && !cfg!(mutate = "forget_before_children") {
+        if !knows_all {
             return None;
         }
         let gone = self.gone.iter().filter(|name| *frontier.get(name) == Position::End && routed.names(name));

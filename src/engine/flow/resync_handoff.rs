@@ -65,10 +65,7 @@ impl Handoff {
         let mut slot = self.lock();
         let due = match slot.as_ref() {
             None => false,
-            Some(Request::Write { until, .. }) => {
-                let reached = cfg!(mutate = "repair_without_window") || dispatcher.routed().covers(&until.tail());
-                reached && !dispatcher.is_open()
-            }
+            Some(Request::Write { until, .. }) => dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open(),
             Some(Request::Marked { seq, .. }) => dispatcher.frontier().has_passed(*seq),
             Some(Request::Open(..)) => true,
             Some(Request::Mark { .. }) => !dispatcher.is_open(),

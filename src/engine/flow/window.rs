@@ -95,9 +95,6 @@ impl Window {
 
     /// Returns what the tail did to a key since the window opened.
     pub fn row_state(&self, table: &str, key: &[u8]) -> RowState {
-        if cfg!(mutate = "repair_without_window") {
-            return RowState::Clean;
-        }
         let hash = HASHER.hash_one((table, key));
         if self.overflowed || self.moved.contains(&hash) {
             RowState::Again

@@ -110,7 +110,7 @@ impl Lane {
             return Ok(Some(Cut::Commit));
         }
         let cut = self.take_changes(share, share.len(), None)?;
-        if cut.is_none() && !self.limits.stage && !cfg!(mutate = "piece_without_position") {
+        if cut.is_none() && !self.limits.stage {
             // Use the batch's last position, so that this lane also passes the changes of other lanes.
             self.note(&share.batch.partition, &share.batch.position(share.batch.len() - 1));
         }
@@ -186,8 +186,7 @@ impl Lane {
 
     /// Records the position of the last taken change, for a commit that ends within a source transaction.
     fn note_piece(&mut self, share: &Share) {
-        let taken = self.cursor.checked_sub(1).map(|pick| share.change(pick));
-        if let Some(taken) = taken.filter(|_| !cfg!(mutate = "piece_without_position")) {
+        if let Some(taken) = self.cursor.checked_sub(1).map(|pick| share.change(pick)) {
             self.note(&share.batch.partition, &share.batch.position(taken));
         }
     }

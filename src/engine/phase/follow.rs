@@ -111,16 +111,7 @@ pub(crate) async fn run(
             event => event?,
         };
         match event {
-            Event::Ready(wakeup) => {
-                if cfg!(mutate = "keepalive_to_slot")
-                    && let Wakeup::Batch(batch) = &wakeup
-                    && batch.is_empty()
-                {
-                    let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
-                    tail.release(&upto).await?;
-                }
-                tasks.handle(claimed, wakeup)?;
-            }
+            Event::Ready(wakeup) => tasks.handle(claimed, wakeup)?,
             Event::Poll => {}
             Event::Stop => break,
         }
@@ -260,9 +251,6 @@ async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail
     let moved = claimed.dispatcher.advance();
     handoff.serve(&mut claimed.dispatcher)?;
     claimed.tick();
-    if cfg!(mutate = "release_before_commit") {
-        return tail.release(&claimed.dispatcher.routed().tail()).await;
-    }
     if moved {
         tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
     }

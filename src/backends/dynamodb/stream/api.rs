@@ -12,9 +12,9 @@ use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescription, StreamStatus};
 use tokio::time::{Instant, sleep_until};
 
+use super::lenient;
 use super::lineage::Listed;
 use super::offset::Offset;
-use super::{breaks, lenient};
 use crate::backends::dynamodb::clock::{Clock, local_time};
 use crate::backends::dynamodb::connect::{Access, is_transient};
 use crate::backends::dynamodb::fault::{ApiError, Cause, cause};
@@ -106,7 +106,7 @@ impl Streams {
                 let parent = shard.parent_shard_id.filter(|parent| !parent.is_empty());
                 shards.push(Listed { id, parent, closed });
             }
-            after = page.last_evaluated_shard_id.filter(|_| !breaks("every_page_of_a_listing"));
+            after = page.last_evaluated_shard_id;
             if after.is_none() {
                 let second = second.unwrap_or_else(local_time);
                 return Ok(Listing { shards, asked, second, is_on });
@@ -182,8 +182,6 @@ impl Streams {
         let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
         let number = offset.number();
         let asked = match &number {
-            None if breaks("first_record_of_a_child") => asked.shard_iterator_type(ShardIteratorType::Latest),
-            Some(_) if breaks("renewed_behind_the_last_record") => asked.shard_iterator_type(ShardIteratorType::Latest),
             Some(number) => asked.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).sequence_number(number),
             None => asked.shard_iterator_type(ShardIteratorType::TrimHorizon),
         };

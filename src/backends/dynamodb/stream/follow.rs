@@ -18,7 +18,6 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use super::api::{Listing, Page, ReadError, Streams, lost};
-use super::breaks;
 use super::fill::Filler;
 use super::head::{EmptyPages, PageTimes, PendingHead};
 use super::lineage::Lineage;
@@ -286,7 +285,7 @@ impl Follower {
             }
             Err(ReadError::Transient(error)) => {
                 reader.failures += 1;
-                if reader.failures >= FAILURES || breaks("trouble_passes") {
+                if reader.failures >= FAILURES {
                     return Err(error);
                 }
                 reader.iterator = iterator;
@@ -308,13 +307,9 @@ impl Follower {
 
     /// Sends the records of a page to the tail, and updates the state of its shard. `asked` is when the page was
     /// requested, and `now` when it arrived.
-    async fn send_page(&mut self, shard: &str, (asked, now): (Instant, Instant), mut page: Page) -> Result<()> {
+    async fn send_page(&mut self, shard: &str, (asked, now): (Instant, Instant), page: Page) -> Result<()> {
         let Some(reader) = self.readers.get_mut(shard) else { return Ok(()) };
-        if page.next.is_none() && breaks("last_page_of_a_shard") {
-            page.records.clear();
-        }
         let count = page.records.len();
-        page.next = page.next.filter(|_| count > 0 || !breaks("empty_is_no_end"));
         let quiet = if count == 0 { reader.empty_pages.page(asked, page.second) } else { None };
         let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
         reader.iterator = page.next;
@@ -402,9 +397,6 @@ impl Follower {
                 }
                 (true, _) => {
                     drained.listings += 1;
-                    if breaks("children_are_looked_for_again") {
-                        continue;
-                    }
                     now + (LISTING_PAUSES.0 * drained.listings).min(LISTING_PAUSES.1)
                 }
                 (false, Some(first)) if asked >= first + self.settle => {
@@ -432,7 +424,7 @@ impl Follower {
     async fn finish(&mut self, shard: &str, children: Vec<String>) -> Result<()> {
         let Some(drained) = self.drained.remove(shard) else { return Ok(()) };
         self.relistings = 0;
-        let is_new = |child: &String| self.lineage.is_found(child) && !breaks("children_before_the_end");
+        let is_new = |child: &String| self.lineage.is_found(child);
         for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
             self.announce(&child, Offset::begin(drained.seen)).await?;
             for (pending, _) in &mut self.pending_heads {

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::breaks;
 use super::offset::Offset;
 
 /// A request for a head that was not answered yet.
@@ -89,8 +88,7 @@ impl EmptyPages {
     /// [`MAX_EMPTY_PAGES`]. `second` is the service's time.
     pub fn is_enough(&self, second: Option<i64>) -> bool {
         let minutes = second.map_or(i64::MAX, |second| second.saturating_sub(self.since).max(0) / 60);
-        let most = if breaks("runs_of_empty_pages") { 2 } else { MAX_EMPTY_PAGES };
-        let run = u32::try_from(minutes).unwrap_or(most).saturating_add(2).min(most);
+        let run = u32::try_from(minutes).unwrap_or(MAX_EMPTY_PAGES).saturating_add(2).min(MAX_EMPTY_PAGES);
         self.pages >= run
     }
 }

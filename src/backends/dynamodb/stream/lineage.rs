@@ -20,7 +20,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::breaks;
 use super::offset::Offset;
 
 /// A shard, as the service lists it.
@@ -110,7 +109,6 @@ impl Lineage {
         let mut lineage = Self::default();
         for (id, known) in known {
             let has_ended = *known == Progress::Ended || passed.contains(id.as_str());
-            let has_ended = has_ended || breaks("trimmed_is_a_gap") && !parents.contains_key(id.as_str());
             if !has_ended && !parents.contains_key(id.as_str()) {
                 return Err(Gap(format!("DynamoDB no longer lists shard {id}, and driftless has not read all of it")));
             }
@@ -177,7 +175,7 @@ impl Lineage {
     /// Returns the ancestors of every announced shard. A shard is announced once its first position was sent.
     fn before_known<'a>(&self, parents: &Parents<'a>) -> BTreeSet<&'a str> {
         let mut before = BTreeSet::new();
-        let is_remembered = |node: &Node| node.stage != Stage::Found && !breaks("what_is_followed_is_over");
+        let is_remembered = |node: &Node| node.stage != Stage::Found;
         for (id, _) in self.0.iter().filter(|(_, node)| is_remembered(node)) {
             let first = parents.get(id.as_str()).copied().flatten();
             for ancestor in ancestors(first, parents) {
@@ -236,8 +234,7 @@ impl Lineage {
     /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
     /// was sent and its parent has ended.
     pub fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
-        let early = |node: &Node| node.stage == Stage::Found && breaks("parents_first");
-        let ready = move |node: &Node| early(node) || node.stage == Stage::Announced && self.parent_has_ended(node);
+        let ready = move |node: &Node| node.stage == Stage::Announced && self.parent_has_ended(node);
         self.0.iter().filter(move |(_, node)| ready(node)).map(|(id, node)| (id.as_str(), &node.offset))
     }
 

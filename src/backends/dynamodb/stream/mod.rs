@@ -31,11 +31,6 @@ pub mod schedule;
 mod shared;
 pub(super) mod tail;
 
-/// Whether a rule is broken on purpose, see `scripts/mutants.sh`. Always false in an ordinary build.
-fn breaks(rule: &str) -> bool {
-    cfg!(mutate = "stream") && std::env::var_os("DRIFTLESS_BREAKS").is_some_and(|broken| broken == *rule)
-}
-
 pub(super) use api::Streams;
 pub(super) use open::{followable, pin};
 pub(super) use shared::Shared;

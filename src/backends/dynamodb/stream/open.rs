@@ -18,7 +18,6 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
 use super::api::{Streams, lost};
-use super::breaks;
 use super::lineage::{Lineage, Progress, leaves};
 use super::offset::{self, Offset};
 use crate::backends::dynamodb::connect::Access;
@@ -215,7 +214,7 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
     let ours = from.iter().filter(|(partition, _)| !partition.is_engine());
     for (partition, position) in ours {
         let named = offset::shard_of(partition);
-        let Some((_, shard)) = named.filter(|(stream, _)| *stream == arn || breaks("streams_of_their_own")) else {
+        let Some((_, shard)) = named.filter(|(stream, _)| *stream == arn) else {
             let was = named.map_or(partition.as_str(), |(stream, _)| stream);
             return Err(Error::position_lost(format!(
                 "the table's stream is {arn}, but the checkpoint belongs to {was}: the stream was turned off and on \
