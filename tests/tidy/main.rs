@@ -8,6 +8,7 @@
 mod docs;
 mod layers;
 mod lines;
+mod mutants;
 mod shape;
 mod words;
 
