@@ -35,7 +35,7 @@ impl Route {
         };
         let sink = match &route[1..] {
             "s" => Side::sqlite(&folder.path().join("dst"), None),
-            _ => Side::pg(pg::searched(), &hint, None),
+            _ => Side::pg(pg::own("searched", &[]), &hint, None),
         };
         Self { name: format!("{hint}_{route}"), folder, source, sink }
     }

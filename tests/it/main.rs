@@ -1,6 +1,14 @@
-//! Tests against real stores, in one binary so that each server starts only once.
+//! Tests against real stores, in one binary so that they are linked only once.
 //!
-//! If a server cannot start, the tests that need it fail; no test is skipped. `make servers` installs the servers.
+//! If a server cannot start, the tests that need it fail. `make servers` installs the servers.
+//!
+//! A test's attributes say which command runs it:
+//!
+//! | attribute | tier |
+//! |---|---|
+//! | none | the gate: `make test`, or plain `cargo test` |
+//! | `#[ignore = "make test-long"]` | slow, large, or one more route or version |
+//! | `#[cfg(feature = "prove")]` | `make prove`: it measures a time, a rate or memory |
 #![allow(clippy::unwrap_used, missing_docs, dead_code)] // A failing test panics.
 
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
@@ -87,14 +95,6 @@ mod support;
 mod tables;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod unique;
-
-#[test]
-#[cfg(feature = "postgresql")]
-fn both_postgresql_servers_have_logical_wal() {
-    for server in [support::pg::primary(), support::pg::secondary()] {
-        assert_eq!(server.psql("postgres", "show wal_level"), "logical");
-    }
-}
 
 /// The program's allocator, because some proofs measure the library inside this process.
 #[global_allocator]

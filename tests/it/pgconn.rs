@@ -70,9 +70,10 @@ fn certificate(dir: &Path, name: &str, subject: &str, extensions: &str, signatur
     openssl(dir, &args);
 }
 
-pub fn secure() -> &'static Secure {
-    static SERVER: OnceLock<Secure> = OnceLock::new();
-    SERVER.get_or_init(|| {
+/// The folder with the keys and certificates of [`secure`].
+fn certificates() -> &'static Path {
+    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
+    FOLDER.get_or_init(|| {
         let certs = std::env::temp_dir().join(format!("driftless-certs-{}", std::process::id()));
         drop(std::fs::remove_dir_all(&certs));
         std::fs::create_dir_all(&certs).unwrap();
@@ -89,16 +90,28 @@ pub fn secure() -> &'static Secure {
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&key, Some(65534), Some(65534)).unwrap();
         }
-        let file = |setting: &str, name: &str| format!("{setting}={}", certs.join(name).display());
-        let settings = [
-            "ssl=on".to_owned(),
-            file("ssl_cert_file", "server.crt"),
-            file("ssl_key_file", "server.key"),
-            file("ssl_ca_file", "ca.crt"),
-        ];
-        let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
-        let pg = Pg::start("secure", &settings);
-        let hba = "local all all trust\n\
+        certs
+    })
+}
+
+/// This test's server with TLS, and a role for each way to log in.
+pub fn secure() -> &'static Secure {
+    thread_local!(static SERVER: &'static Secure = Box::leak(Box::new(start_secure())));
+    SERVER.with(|server| *server)
+}
+
+fn start_secure() -> Secure {
+    let certs = certificates().to_owned();
+    let file = |setting: &str, name: &str| format!("{setting}={}", certs.join(name).display());
+    let settings = [
+        "ssl=on".to_owned(),
+        file("ssl_cert_file", "server.crt"),
+        file("ssl_key_file", "server.key"),
+        file("ssl_ca_file", "ca.crt"),
+    ];
+    let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
+    let pg = Pg::start("secure", &settings);
+    let hba = "local all all trust\n\
                    hostssl all cert_user 127.0.0.1/32 cert\n\
                    hostssl all tls_user 127.0.0.1/32 scram-sha-256\n\
                    hostnossl all clear_user 127.0.0.1/32 scram-sha-256\n\
@@ -107,15 +120,14 @@ pub fn secure() -> &'static Secure {
                    host all password_user 127.0.0.1/32 password\n\
                    host all trust_user 127.0.0.1/32 trust\n\
                    host all all 127.0.0.1/32 scram-sha-256\n";
-        std::fs::write(pg.data.join("pg_hba.conf"), hba).unwrap();
-        for role in ["cert_user", "tls_user", "clear_user", "password_user", "trust_user", "scram_user"] {
-            pg.psql("postgres", &format!("create role {role} login replication password '{SECRET}'"));
-        }
-        let md5 = "set password_encryption = md5; create role md5_user login replication password";
-        pg.psql("postgres", &format!("{md5} '{SECRET}'"));
-        pg.psql("postgres", "select pg_reload_conf()");
-        Secure { pg, certs }
-    })
+    std::fs::write(pg.data.join("pg_hba.conf"), hba).unwrap();
+    for role in ["cert_user", "tls_user", "clear_user", "password_user", "trust_user", "scram_user"] {
+        pg.psql("postgres", &format!("create role {role} login replication password '{SECRET}'"));
+    }
+    let md5 = "set password_encryption = md5; create role md5_user login replication password";
+    pg.psql("postgres", &format!("{md5} '{SECRET}'"));
+    pg.psql("postgres", "select pg_reload_conf()");
+    Secure { pg, certs }
 }
 
 fn endpoint_in(conn_string: &str, env: &HashMap<&str, String>) -> Result<Endpoint, Error> {

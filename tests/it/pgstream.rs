@@ -1,7 +1,6 @@
 //! The stream of a PostgreSQL source, from real servers.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use driftless::backends::postgres::Options;
@@ -20,8 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A server that streams transactions before their commit.
 fn streaming() -> &'static Pg {
-    static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("streaming", &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"]))
+    pg::own("streaming", &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"])
 }
 
 /// A new database, a source on it, and everything that has arrived so far.

@@ -270,7 +270,7 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
 
 #[test]
 fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
-    let one = etcd::Etcd::start("merged", etcd::Release::New, &etcd::Setup::default());
+    let one = etcd::Etcd::start("merged", etcd::Release::usual(), &etcd::Setup::default());
     let (other, sink, prefix) = (etcd::source(), etcd::sink(), etcd::prefix("merged"));
     let side =
         |server: &etcd::Etcd| format!("{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}", server.url());

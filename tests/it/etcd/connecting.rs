@@ -5,7 +5,7 @@ use driftless::backends::etcd::{Cluster, Options, Role};
 use driftless::error::{Error, Fault};
 use driftless::source::Source as _;
 
-use super::{both, get, options, raw, store};
+use super::{get, options, raw, store};
 use crate::support::etcd::{self, Certificates, Etcd, PASSWORD, Proxy, Release, Setup, Weather};
 use crate::support::until::until;
 
@@ -26,7 +26,7 @@ async fn refused(options: &Options) -> Error {
 
 #[tokio::test]
 async fn a_server_reports_its_cluster_and_its_version() {
-    for (server, version) in both().into_iter().zip(["3.6.", "3.4."]) {
+    for (server, version) in etcd::each_version().into_iter().zip(["3.6.", "3.4."]) {
         let cluster = Cluster::new(&options(server, "/t/")).unwrap();
         let live = cluster.live().await.unwrap();
         assert!(live.version.to_string().starts_with(version), "{}", live.version);
@@ -40,7 +40,7 @@ async fn a_server_reports_its_cluster_and_its_version() {
 
 #[tokio::test]
 async fn a_user_logs_in_and_login_errors_hide_the_password() {
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let server = Etcd::start(&format!("login-{release:?}"), release, &Setup::default());
         server.put("/app//k", &etcd::base64(b"v"));
         let lease = server.grant(600);
@@ -85,7 +85,7 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
     }
     // A configured user is no error if the server does not use authentication.
     let file = password_file(PASSWORD);
-    for server in both() {
+    for server in etcd::each_version() {
         let given = Options { user: Some(("reader".into(), file.path().to_owned())), ..options(server, "/t/") };
         assert!(!Cluster::new(&given).unwrap().live().await.unwrap().logged_in);
     }
@@ -94,7 +94,7 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
 /// An operator may change the password before the file. That must not end a running process.
 #[tokio::test]
 async fn a_changed_password_is_read_again_from_the_file() {
-    let server = Etcd::start("rotated", Release::New, &Setup::default());
+    let server = Etcd::start("rotated", Release::usual(), &Setup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     server.ask_for_users("reader", "/app/", false);
     let file = password_file(PASSWORD);
@@ -115,7 +115,7 @@ async fn a_changed_password_is_read_again_from_the_file() {
 
 #[tokio::test]
 async fn a_cluster_that_enables_authentication_later_is_still_read() {
-    let server = Etcd::start("users", Release::New, &Setup::default());
+    let server = Etcd::start("users", Release::usual(), &Setup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     let file = password_file(PASSWORD);
     let user = Some(("reader".into(), file.path().to_owned()));
@@ -129,7 +129,7 @@ async fn a_cluster_that_enables_authentication_later_is_still_read() {
 async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
     let certificates = Certificates::new();
     let file = |name: &str| certificates.folder.join(name);
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let setup = Setup { certificates: Some(&certificates), mutual: true, ..Setup::default() };
         let server = Etcd::start(&format!("tls-{release:?}"), release, &setup);
         let ours = Options {
@@ -163,7 +163,7 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
 async fn a_self_signed_certificate_can_be_its_own_authority() {
     let (own, other) = (Certificates::self_signed(), Certificates::self_signed());
     let setup = Setup { certificates: Some(&own), ..Setup::default() };
-    let server = Etcd::start("self-signed", Release::New, &setup);
+    let server = Etcd::start("self-signed", Release::usual(), &setup);
     let with = |certificates: &Certificates| Options {
         authorities: Some(certificates.folder.join("ca.crt")),
         ..options(&server, "/t/")
@@ -212,7 +212,7 @@ async fn secretive(server: u16) -> u16 {
 /// <https://github.com/etcd-io/etcd/issues/21663>
 #[tokio::test]
 async fn a_member_that_reports_its_status_only_to_root_is_usable() {
-    let server = Etcd::start("secretive", Release::New, &Setup::default());
+    let server = Etcd::start("secretive", Release::usual(), &Setup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     server.ask_for_users("reader", "/app/", false);
     let (file, port) = (password_file(PASSWORD), secretive(server.port).await);
@@ -269,7 +269,7 @@ async fn a_silent_peer_is_abandoned() {
 
 #[tokio::test]
 async fn reads_continue_on_another_member_after_a_kill() {
-    let members = Etcd::cluster("members", Release::New, &Setup::default());
+    let members = Etcd::cluster("members", Release::usual(), &Setup::default());
     members[0].put("/app/k", "1");
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
     let reads = store(&Options {
@@ -292,7 +292,7 @@ async fn reads_continue_on_another_member_after_a_kill() {
 
 #[tokio::test]
 async fn peers_of_two_clusters_are_an_error() {
-    let [new, old] = both();
+    let [new, old] = etcd::each_version();
     let way = Proxy::to(new.port);
     let both = Options { peers: vec![way.url(), old.url()], ..options(new, "/t/") };
     let cluster = Cluster::new(&both).unwrap();
@@ -311,7 +311,7 @@ async fn peers_of_two_clusters_are_an_error() {
 /// unreachable for a moment, the stream must not end.
 #[tokio::test]
 async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
-    let [new, old] = both();
+    let [new, old] = etcd::each_version();
     let (one, other) = (Proxy::to(new.port), Proxy::to(new.port));
     let peers = vec![one.url(), other.url()];
     let cluster = Cluster::new(&Options { peers, ..options(new, "/t/") }).unwrap();
@@ -328,7 +328,7 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
 async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
     let certificates = Certificates::new();
     let setup = Setup { certificates: Some(&certificates), ..Setup::default() };
-    let server = Etcd::start("expired", Release::New, &setup);
+    let server = Etcd::start("expired", Release::usual(), &setup);
     let (way, unknown) = (Proxy::to(etcd::source().port), server.url());
     let peers = Options { peers: vec![way.url(), unknown], ..options(etcd::source(), "/t/") };
     let cluster = Cluster::new(&peers).unwrap();

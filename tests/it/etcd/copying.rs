@@ -38,11 +38,11 @@ fn copy(name: &str, server: &'static Etcd, dst: &str, sink: impl Fn() -> Lines, 
 
 #[test]
 fn an_etcd_cluster_is_copied_into_sqlite_with_every_expiry() {
-    for (name, server) in [("to_sqlite", etcd::source()), ("old_to_sqlite", etcd::old())] {
+    for server in etcd::each_version() {
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let yaml = sink.yaml();
-        copy(name, server, &yaml, || lines(&sink.dump(now_us())), true);
+        copy("to_sqlite", server, &yaml, || lines(&sink.dump(now_us())), true);
     }
 }
 

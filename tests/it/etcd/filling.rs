@@ -69,7 +69,8 @@ fn copy(what: &str, src: &str, expected: &dyn Fn() -> Lines, change: &dyn Fn(), 
 
 #[test]
 fn a_sqlite_backend_is_copied_into_etcd_with_every_expiry() {
-    for (name, server) in [("from_sqlite", etcd::sink()), ("from_sqlite_old", etcd::old())] {
+    let name = "from_sqlite";
+    for server in etcd::each_version() {
         let folder = tempfile::tempdir().unwrap();
         let source = SqliteDb::create(folder.path().join("src"), &items(count()));
         let sink = EtcdDb::empty(server, name);
@@ -98,9 +99,8 @@ fn a_postgresql_backend_is_copied_into_etcd_with_every_expiry() {
 
 #[test]
 fn an_etcd_backend_is_copied_into_another_one_with_every_expiry() {
-    for (name, from, to) in
-        [("new_to_old", etcd::source(), etcd::old()), ("old_to_new", etcd::old(), etcd::sink() as &'static Etcd)]
-    {
+    let name = "from_etcd";
+    for (from, to) in etcd::across_versions() {
         let source = EtcdDb::create(from, name, &items(count()));
         let sink = EtcdDb::empty(to, &format!("of_{name}"));
         let change = || {
@@ -204,7 +204,7 @@ fn a_row_that_expired_before_it_was_read_deletes_the_older_one() {
 fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(20));
-    let server: &'static Etcd = Box::leak(Box::new(Etcd::start("emptied", Release::New, &Setup::default())));
+    let server: &'static Etcd = etcd::own("emptied", Release::usual(), &[]);
     let sink = EtcdDb::empty(server, "emptied");
     let site = site(&sink, &sqlite.yaml(), "");
     let program = site.start("run", &[]);
@@ -227,7 +227,7 @@ fn restore_and_replay_into_etcd_leave_no_stream_records() {
     let folder = tempfile::tempdir().unwrap();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
     let past = Past::made("restore-into-etcd", source, 3, Db::write);
-    let server: &'static Etcd = Box::leak(Box::new(Etcd::start("past", Release::New, &Setup::default())));
+    let server: &'static Etcd = etcd::own("past", Release::usual(), &[]);
     let sink = EtcdDb::empty(server, "past");
     past.aim_at(&sink.yaml(), "");
     let (first, last) = (&past.moments[0], &past.moments[2]);
@@ -379,7 +379,7 @@ fn changing_the_lane_count_loses_nothing() {
 fn check_reports_missing_permissions_and_limits_without_writing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(50));
-    let server = Etcd::start("checked", Release::New, &Setup::default());
+    let server = Etcd::start("checked", Release::usual(), &Setup::default());
     server.ask_for_users("writer", "/checked/", true);
     let password = folder.path().join("password");
     std::fs::write(&password, etcd::PASSWORD).unwrap();
@@ -417,7 +417,8 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
 fn killing_members_of_the_destination_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));
-    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster("members", Release::New, &Setup::default())));
+    let members: &'static Vec<Etcd> =
+        Box::leak(Box::new(Etcd::cluster("members", Release::usual(), &Setup::default())));
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
     let yaml = format!(
         "name: members\nsrc: {{ type: sqlite, path: {:?} }}\ndst: {{ type: etcd, peers: {peers:?}, prefix: /m/ }}\n",

@@ -95,8 +95,8 @@ fn change(db: &EtcdDb, round: usize) {
 
 #[test]
 fn a_cluster_is_copied_and_followed_into_sqlite() {
-    for (name, server) in [("new", etcd::source()), ("old", etcd::old())] {
-        let case = Case::new(name, EtcdDb::create(server, "follow", &items(pick(500, 20_000))));
+    for server in etcd::each_version() {
+        let case = Case::new("follow", EtcdDb::create(server, "follow", &items(pick(500, 20_000))));
         let program = case.site.start("run", &[]);
         change(&case.source, 1);
         case.consistent();
@@ -132,12 +132,12 @@ fn a_cluster_is_followed_into_postgresql() {
 /// Copies between clusters of different versions, under another prefix. Readers must never see part of a transaction.
 #[test]
 fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
-    for (name, from, to) in [("to-new", etcd::old(), etcd::sink()), ("to-old", etcd::source(), etcd::old())] {
+    for (from, to) in etcd::across_versions() {
         let source = EtcdDb::create(from, "follow_etcd", &items(200));
         let sink = EtcdDb::empty(to, "followed");
         let site = Site::watched(
-            &format!("etcd-run-{name}"),
-            &format!("name: {name}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+            "etcd-run-to-etcd",
+            &format!("name: to-etcd\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()),
         );
         let program = site.start("run", &[]);
         change(&source, 1);
@@ -191,7 +191,7 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
 /// Without changes and without leases, etcd sends no events at all.
 #[test]
 fn a_cluster_without_any_events_is_copied_and_followed() {
-    let server = own("mute", Release::New, &[]);
+    let server = etcd::own("mute", Release::usual(), &[]);
     let source = EtcdDb::empty(server, "mute");
     source.put("/only", b"1");
     let case = Case::new("mute", source);
@@ -207,14 +207,11 @@ fn a_cluster_without_any_events_is_copied_and_followed() {
     server.stop();
 }
 
-fn own(name: &str, release: Release, options: &[&str]) -> &'static Etcd {
-    Box::leak(Box::new(Etcd::start(name, release, &Setup { options, ..Setup::default() })))
-}
-
 #[test]
 fn a_killed_and_restarted_server_causes_no_gap() {
-    for (name, release) in [("killed-new", Release::New), ("killed-old", Release::Old)] {
-        let server = own(name, release, &[]);
+    for release in Release::tested() {
+        let name = &format!("killed-{release:?}");
+        let server = etcd::own(name, release, &[]);
         let case = Case::new(name, EtcdDb::create(server, "killed", &items(200)));
         let mut program = case.site.start("run", &[]);
         case.consistent();
@@ -236,8 +233,9 @@ fn a_killed_and_restarted_server_causes_no_gap() {
 /// but the sink must still commit each one as a whole.
 #[test]
 fn fragmented_large_transactions_are_committed_whole() {
-    for (name, release) in [("large-new", Release::New), ("large-old", Release::Old)] {
-        let server = own(name, release, &[]);
+    for release in Release::tested() {
+        let name = &format!("large-{release:?}");
+        let server = etcd::own(name, release, &[]);
         let source = EtcdDb::create(server, "large", &items(20));
         let yaml = source.yaml();
         let case = Case::with(name, source, &yaml, "memory: 16MiB\n");
@@ -268,7 +266,7 @@ fn fragmented_large_transactions_are_committed_whole() {
 
 #[test]
 fn a_compacted_history_is_a_gap_and_is_resynced() {
-    let server = own("compacted", Release::New, &[]);
+    let server = etcd::own("compacted", Release::usual(), &[]);
     let case = Case::new("compacted", EtcdDb::create(server, "compacted", &items(300)));
     let program = case.site.start("run", &[]);
     case.consistent();
@@ -317,8 +315,9 @@ fn churn(db: &EtcdDb, rounds: usize) {
 
 #[test]
 fn a_long_backlog_is_read_in_order_by_several_watches() {
-    for (name, release) in [("behind-new", Release::New), ("behind-old", Release::Old)] {
-        let server = own(name, release, &[]);
+    for release in Release::tested() {
+        let name = &format!("behind-{release:?}");
+        let server = etcd::own(name, release, &[]);
         let case = Case::new(name, EtcdDb::create(server, "behind", &items(50)));
         let program = case.site.start("run", &[]);
         case.consistent();
@@ -352,8 +351,9 @@ fn a_long_backlog_is_read_in_order_by_several_watches() {
 /// Other clients write and compact all the time. The prefix is quiet, but its checkpoint must still advance.
 #[test]
 fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
-    for (name, release) in [("quiet-new", Release::New), ("quiet-old", Release::Old)] {
-        let server = own(name, release, &[]);
+    for release in Release::tested() {
+        let name = &format!("quiet-{release:?}");
+        let server = etcd::own(name, release, &[]);
         let case = Case::new(name, EtcdDb::create(server, "quiet", &items(50)));
         let program = case.site.start("run", &[]);
         case.consistent();
@@ -384,7 +384,7 @@ fn expiry(case: &Case, key: &str) -> Option<i128> {
 
 #[test]
 fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
-    let server = own("alive", Release::New, &[]);
+    let server = etcd::own("alive", Release::usual(), &[]);
     let case = Case::new("alive", EtcdDb::create(server, "alive", &items(20)));
     let lease = server.grant(6);
     for n in 0..5 {
@@ -421,7 +421,7 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
 #[test]
 fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
     const LEASES: usize = 8;
-    let server = own("sweep", Release::New, &[]);
+    let server = etcd::own("sweep", Release::usual(), &[]);
     let source = EtcdDb::create(server, "sweep", &items(5));
     let src = source.yaml().replace(" }", ", lease_budget: 2 }");
     let case = Case::with("sweep", source, &src, "");
@@ -462,7 +462,8 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
 /// A new leader gives leases their full time again, and sends no event.
 #[test]
 fn lease_extensions_by_a_new_leader_are_copied() {
-    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster("leaders", Release::New, &Setup::default())));
+    let members: &'static Vec<Etcd> =
+        Box::leak(Box::new(Etcd::cluster("leaders", Release::usual(), &Setup::default())));
     let source = EtcdDb::create(&members[0], "leaders", &items(100));
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
     let src = format!("{{ type: etcd, peers: {peers:?}, prefix: {:?} }}", source.prefix);
@@ -500,7 +501,7 @@ fn lease_extensions_by_a_new_leader_are_copied() {
 /// A silent network path keeps its connection open. Only the watchdog can tell it from a quiet cluster.
 #[test]
 fn a_silent_peer_is_replaced_by_another_one() {
-    let server = own("silent", Release::New, &[]);
+    let server = etcd::own("silent", Release::usual(), &[]);
     let source = EtcdDb::create(server, "silent", &items(50));
     let first = Proxy::to(server.port);
     let peers = [first.url(), server.url()];
@@ -522,8 +523,9 @@ fn a_silent_peer_is_replaced_by_another_one() {
 
 #[test]
 fn an_expired_login_is_renewed() {
-    for (name, release) in [("token-new", Release::New), ("token-old", Release::Old)] {
-        let server = own(name, release, &["--auth-token-ttl=2"]);
+    for release in Release::tested() {
+        let name = &format!("token-{release:?}");
+        let server = etcd::own(name, release, &["--auth-token-ttl=2"]);
         let prefix = etcd::prefix("token");
         server.write(&[(format!("{prefix}/first").into_bytes(), value("1"))]);
         server.ask_for_users("reader", &prefix, false);
@@ -570,7 +572,7 @@ fn an_expired_login_is_renewed() {
 
 #[test]
 fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
-    let server = own("unkept", Release::New, &[]);
+    let server = etcd::own("unkept", Release::usual(), &[]);
     let source = EtcdDb::create(server, "unkept", &items(5));
     let yaml = source.yaml();
     let case = Case::with("unkept", source, &yaml, "journal: { enabled: false }\n");
@@ -602,7 +604,7 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
 /// address. The stream must continue at the old client address.
 #[test]
 fn a_replaced_member_is_followed_at_its_old_address() {
-    let mut members = Etcd::cluster("renewed", Release::New, &Setup::default());
+    let mut members = Etcd::cluster("renewed", Release::usual(), &Setup::default());
     let first = members.remove(0);
     let members: &'static Vec<Etcd> = Box::leak(Box::new(members));
     let source = EtcdDb::create(&members[0], "renewed", &items(30));
@@ -623,7 +625,7 @@ fn a_replaced_member_is_followed_at_its_old_address() {
 /// etcd's history returns the put of a key whose lease has ended long before it returns the delete.
 #[test]
 fn keys_that_ended_while_no_replicator_ran_never_appear() {
-    let server = own("ended", Release::New, &[]);
+    let server = etcd::own("ended", Release::usual(), &[]);
     let case = Case::new("ended", EtcdDb::create(server, "ended", &items(20)));
     let program = case.site.start("run", &[]);
     case.consistent();
@@ -649,7 +651,7 @@ fn keys_that_ended_while_no_replicator_ran_never_appear() {
 #[test]
 fn leases_that_also_hold_unreadable_keys_are_read_again() {
     const LEASES: i64 = 4;
-    let server = own("shared", Release::New, &[]);
+    let server = etcd::own("shared", Release::usual(), &[]);
     let source = EtcdDb::empty(server, "shared");
     server.ask_for_users("reader", &source.prefix, false);
     let folder = tempfile::tempdir().unwrap();
@@ -705,7 +707,8 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 /// While the stream runs, the address of its only peer starts to lead to another cluster.
 #[test]
 fn another_cluster_at_the_same_address_is_resynced_while_running() {
-    let (first, second) = (own("replaced-1", Release::New, &[]), own("replaced-2", Release::New, &[]));
+    let (first, second) =
+        (etcd::own("replaced-1", Release::usual(), &[]), etcd::own("replaced-2", Release::usual(), &[]));
     let source = EtcdDb::create(first, "replaced", &items(30));
     source.put("/only/first", b"1");
     let other = EtcdDb { server: second, prefix: source.prefix.clone() };
@@ -727,7 +730,8 @@ fn another_cluster_at_the_same_address_is_resynced_while_running() {
 /// A cluster that was restored from a backup is behind the stream, or is another cluster.
 #[test]
 fn another_cluster_is_resynced_after_a_restart() {
-    let (first, second) = (own("lineage-1", Release::New, &[]), own("lineage-2", Release::New, &[]));
+    let (first, second) =
+        (etcd::own("lineage-1", Release::usual(), &[]), etcd::own("lineage-2", Release::usual(), &[]));
     let source = EtcdDb::create(first, "lineage", &items(30));
     source.put("/only/first", b"1");
     let other = EtcdDb { server: second, prefix: source.prefix.clone() };

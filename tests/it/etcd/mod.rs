@@ -17,11 +17,6 @@ use driftless::store::Store;
 
 use crate::support::etcd::{self, Etcd};
 
-/// The servers of both versions.
-fn both() -> [&'static Etcd; 2] {
-    [etcd::source(), etcd::old()]
-}
-
 fn options(server: &Etcd, prefix: &str) -> Options {
     Options::new("test", Role::Source, &[server.url()], prefix)
 }

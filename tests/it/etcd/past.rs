@@ -4,16 +4,12 @@
 use std::time::Duration;
 
 use crate::restore::{self, rfc3339, shown, snapshots};
-use crate::support::etcd::{self, Etcd, Release, Setup};
+use crate::support::etcd::{self};
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(120);
-
-fn own(name: &str) -> &'static Etcd {
-    Box::leak(Box::new(Etcd::start(name, Release::New, &Setup::default())))
-}
 
 /// Makes seven changes. The last one deletes a key of the previous round.
 fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {
@@ -28,7 +24,7 @@ fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {
 
 #[test]
 fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
-    let server = own("captured");
+    let server = etcd::source();
     let source = EtcdDb::create(server, "captured", &items(100));
     source.put("/apps/new-0", b"0");
     let folder = tempfile::tempdir().unwrap();
@@ -56,7 +52,7 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
 
 #[test]
 fn any_moment_of_a_lost_cluster_can_be_restored() {
-    let server = own("restored");
+    let server = etcd::source();
     let source = EtcdDb::create(server, "restored", &items(100));
     source.put("/apps/new-0", b"0");
     let folder = tempfile::tempdir().unwrap();

@@ -8,7 +8,7 @@ use driftless::error::Fault;
 use driftless::model::{Batch, PartitionId, Position, Steps};
 use driftless::store::Store;
 
-use super::{both, get, keys, options, raw, scan, store};
+use super::{get, keys, options, raw, scan, store};
 use crate::support::etcd::{self, Etcd, Release, Setup, Stored, base64};
 use crate::support::teleport::now_us;
 
@@ -20,7 +20,7 @@ fn put_all(server: &Etcd, writes: &[(Vec<u8>, Vec<u8>)]) {
 
 #[tokio::test]
 async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
-    for server in both() {
+    for server in etcd::each_version() {
         let prefix = etcd::prefix("layout");
         let lease = server.grant(600);
         let bare = prefix.trim_end_matches('/');
@@ -69,7 +69,7 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
 
 #[tokio::test]
 async fn raw_keys_may_be_any_bytes_except_our_own_records() {
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let server = Etcd::start(&format!("raw-{release:?}"), release, &Setup::default());
         let odd: [&[u8]; 8] =
             [b"\0", b"\0\0", b"/driftless", b"/driftless0", b"app", b"app\0x", b"app\xff", b"\xff\xff"];
@@ -90,7 +90,7 @@ async fn raw_keys_may_be_any_bytes_except_our_own_records() {
 
 #[tokio::test]
 async fn every_key_is_scanned_once_for_any_number_of_ranges() {
-    for server in both() {
+    for server in etcd::each_version() {
         let prefix = etcd::prefix("ranges");
         let wanted: BTreeSet<String> = (0..1_500u32)
             .flat_map(|n| {
@@ -127,7 +127,7 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
 
 #[tokio::test]
 async fn reads_respect_the_servers_operation_limit() {
-    let server = Etcd::start("few", Release::New, &Setup { options: &["--max-txn-ops=5"], ..Setup::default() });
+    let server = Etcd::start("few", Release::usual(), &Setup { options: &["--max-txn-ops=5"], ..Setup::default() });
     for n in 0..12 {
         server.put(&format!("/t/{n:02}"), "v");
     }
@@ -138,7 +138,7 @@ async fn reads_respect_the_servers_operation_limit() {
 
 #[tokio::test]
 async fn pages_of_large_values_stay_within_the_response_limit() {
-    let server = Etcd::start("large", Release::New, &Setup::default());
+    let server = Etcd::start("large", Release::usual(), &Setup::default());
     let value = vec![b'x'; 1_400_000];
     for n in 0..40 {
         // `etcdctl txn` needs half a second to parse such a value.
@@ -159,7 +159,7 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
 
 #[tokio::test]
 async fn a_snapshot_is_consistent_until_it_is_compacted() {
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let server = Etcd::start(&format!("view-{release:?}"), release, &Setup::default());
         let all: Vec<_> = (0..200).map(|n| (format!("/t/{n:03}").into_bytes(), b"old".to_vec())).collect();
         put_all(&server, &all);
@@ -198,7 +198,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
 
 #[tokio::test]
 async fn leased_keys_have_accurate_and_stable_expiries() {
-    for server in both() {
+    for server in etcd::each_version() {
         let prefix = etcd::prefix("leases");
         let leases: Vec<String> = [60, 600, 100_000].map(|seconds| server.grant(seconds)).into();
         for n in 0..30 {
@@ -226,7 +226,7 @@ async fn leased_keys_have_accurate_and_stable_expiries() {
 
 #[tokio::test]
 async fn a_renewed_lease_has_a_later_expiry() {
-    for server in both() {
+    for server in etcd::each_version() {
         let prefix = etcd::prefix("renewed");
         let lease = server.grant(9);
         server.put_leased(&format!("{prefix}k"), "v", &lease);
@@ -248,7 +248,7 @@ async fn a_renewed_lease_has_a_later_expiry() {
 /// A newly elected leader reports no expiry yet, or the full time again. The expiry must never exceed what was granted.
 #[tokio::test]
 async fn an_election_never_extends_a_lease_beyond_its_grant() {
-    let members = Etcd::cluster("leases", Release::New, &Setup::default());
+    let members = Etcd::cluster("leases", Release::usual(), &Setup::default());
     let lease = members[0].grant(600);
     members[0].put_leased("/t/k", "v", &lease);
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
@@ -283,7 +283,7 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
 
 #[tokio::test]
 async fn a_key_that_moved_to_a_newer_lease_is_not_lost() {
-    for server in both() {
+    for server in etcd::each_version() {
         let prefix = etcd::prefix("moved");
         let (first, second) = (server.grant(600), server.grant(1_200));
         for name in ["moved", "gone"] {
@@ -302,7 +302,7 @@ async fn a_key_that_moved_to_a_newer_lease_is_not_lost() {
 
 #[tokio::test]
 async fn an_empty_prefix_is_an_error_in_teleports_layout() {
-    for server in both() {
+    for server in etcd::each_version() {
         let empty = etcd::prefix("empty");
         let error = store(&options(server, &empty)).begin().await.unwrap_err();
         assert_eq!(error.fault(), Fault::Refused, "{error}");

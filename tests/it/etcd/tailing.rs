@@ -56,7 +56,7 @@ async fn put_each(server: &Etcd, prefix: &str, keys: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
-    let server = Etcd::start("told", Release::New, &Setup::default());
+    let server = Etcd::start("told", Release::usual(), &Setup::default());
     let source = source(&server, "/told/");
     let (pinned, pool) = (source.pin().await.unwrap(), Pool::new(2, 16 << 10));
     put_each(&server, "/told/", KEYS).await;

@@ -101,7 +101,7 @@ async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_use_the_servers_limits_and_never_exceed_them() {
     let setup = Setup { options: &["--max-txn-ops=20", "--max-request-bytes=400000"], ..Setup::default() };
-    let small = Etcd::start("small", Release::New, &setup);
+    let small = Etcd::start("small", Release::usual(), &setup);
     for (server, ops, bytes) in [
         (etcd::sink(), 128, 1_572_864),
         (etcd::old(), 128, 1_572_864),
@@ -135,7 +135,7 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
 async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     // Restarts the server with its data, but with a lower limit.
     let wide = Setup { options: &["--max-txn-ops=500"], ..Setup::default() };
-    let mut server = Etcd::start("shrinks", Release::New, &wide);
+    let mut server = Etcd::start("shrinks", Release::usual(), &wide);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     assert_eq!(rig.sink.limits().changes, 491);
@@ -160,7 +160,7 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
-    for server in [etcd::sink(), etcd::old()] {
+    for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         for round in 0..20u64 {
@@ -184,7 +184,7 @@ async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_with_close_expiries_share_a_lease() {
-    for server in [etcd::sink(), etcd::old()] {
+    for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let begun = now();
@@ -225,7 +225,7 @@ async fn keys_with_close_expiries_share_a_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
-    for server in [etcd::sink(), etcd::old()] {
+    for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let at = Some(now() + 600_000_000);
@@ -241,7 +241,7 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_get_their_own_expiry_back_after_an_election() {
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let server = Etcd::start("elects", release, &Setup::default());
         let rig = into(&server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
@@ -300,7 +300,7 @@ async fn expired_and_empty_items_are_deleted_instead_of_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clear_replaces_all_keys_of_its_prefix_only() {
-    for server in [etcd::sink(), etcd::old()] {
+    for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let neighbour = format!("{}2/other", rig.prefix.trim_end_matches('/'));
@@ -324,7 +324,7 @@ async fn a_clear_replaces_all_keys_of_its_prefix_only() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_stream_fences_the_owner_of_the_forgotten_one() {
-    for server in [etcd::sink(), etcd::old()] {
+    for server in etcd::each_version() {
         let rig = into(server, |_| ());
         let (_, mut old) = rig.claim(None).await;
         let seen = rig.sink.inspect(&rig.stream()).await.unwrap().unwrap();
@@ -397,7 +397,7 @@ async fn a_commit_with_a_lost_response_lands_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_cluster_is_a_temporary_error_with_advice() {
     let setup = Setup { options: &["--quota-backend-bytes=2000000"], ..Setup::default() };
-    let server = Etcd::start("quota", Release::New, &setup);
+    let server = Etcd::start("quota", Release::usual(), &setup);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     let large = vec![b'v'; 200_000];
@@ -429,7 +429,7 @@ async fn loop_until_refused(writer: &mut Box<dyn Writer>, value: &[u8]) -> (u64,
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
-    for release in [Release::New, Release::Old] {
+    for release in Release::tested() {
         let server = Etcd::start("roles", release, &Setup::default());
         server.ask_for_users("writer", "/roles/", true);
         let folder = tempfile::tempdir().unwrap();

@@ -251,7 +251,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         };
         let sink = |name: &str| match &route[1..] {
             "s" => Side::sqlite(&folder.path().join(name), None),
-            _ => Side::pg(pg::searched(), "past_test", None),
+            _ => Side::pg(pg::own("searched", &[]), "past_test", None),
         };
         let site = Site::watched(&format!("past-{route}"), "");
         let aim = |side: &Side, rest: &str| {

@@ -1,4 +1,5 @@
-//! Real etcd servers: single nodes and clusters of three, in the two tested versions. They end with the test run.
+//! Real etcd servers: single nodes and clusters of three, in the two tested versions. No two tests share one,
+//! because revisions, compaction and leases are server-wide. A server ends with the thread that started it.
 //!
 //! Tests inspect the servers with Debian's `etcdctl`, which shares no code with driftless.
 
@@ -8,15 +9,15 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Condvar, Mutex, Once, Weak};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::port;
 use super::until::until;
+use super::{gone, port, scale};
 
 /// Password of the users that tests create, planted so that leaks of it can be searched for.
 pub const PASSWORD: &str = "planted-etcd-password";
@@ -34,6 +35,16 @@ pub enum Release {
 }
 
 impl Release {
+    /// The versions of this tier, the newest first. The gate has only Debian's, which needs no build.
+    pub fn tested() -> Vec<Self> {
+        if scale::long() { vec![Self::New, Self::Old] } else { vec![Self::Old] }
+    }
+
+    /// The version for a test that needs only one.
+    pub fn usual() -> Self {
+        Self::tested()[0]
+    }
+
     /// The server's program.
     pub fn program(self) -> PathBuf {
         let program = match self {
@@ -48,7 +59,7 @@ impl Release {
                 }
             },
         };
-        assert!(program.is_file(), "{} is missing: run `make servers`", program.display());
+        assert!(program.is_file(), "{} is missing: run `make servers-long`", program.display());
         program
     }
 }
@@ -80,30 +91,43 @@ pub struct Etcd {
     process: Arc<AtomicI32>,
 }
 
-/// The shared server that tests replicate from, of the newer version.
+/// Starts a server for this test, with further command-line options.
+pub fn own(name: &str, release: Release, options: &[&str]) -> &'static Etcd {
+    Box::leak(Box::new(Etcd::start(name, release, &Setup { options, ..Setup::default() })))
+}
+
+/// This test's server to replicate from.
 pub fn source() -> &'static Etcd {
-    static SERVER: OnceLock<Etcd> = OnceLock::new();
-    SERVER.get_or_init(|| Etcd::start("source", Release::New, &Setup::default()))
+    thread_local!(static SERVER: &'static Etcd = own("source", Release::usual(), &[]));
+    SERVER.with(|server| *server)
 }
 
-/// The shared server that tests replicate to, of the newer version.
+/// This test's server to replicate to.
 pub fn sink() -> &'static Etcd {
-    static SERVER: OnceLock<Etcd> = OnceLock::new();
-    SERVER.get_or_init(|| Etcd::start("sink", Release::New, &Setup::default()))
+    thread_local!(static SERVER: &'static Etcd = own("sink", Release::usual(), &[]));
+    SERVER.with(|server| *server)
 }
 
-/// The shared server of the old version.
+/// This test's server of the old version.
 pub fn old() -> &'static Etcd {
-    static SERVER: OnceLock<Etcd> = OnceLock::new();
-    SERVER.get_or_init(|| Etcd::start("old", Release::Old, &Setup::default()))
+    thread_local!(static SERVER: &'static Etcd = own("old", Release::Old, &[]));
+    SERVER.with(|server| *server)
 }
 
-/// The shared server of the newer version that accepts transactions of a thousand operations.
+/// This test's server that accepts transactions of a thousand operations.
 pub fn wide() -> &'static Etcd {
-    static SERVER: OnceLock<Etcd> = OnceLock::new();
-    SERVER.get_or_init(|| {
-        Etcd::start("wide", Release::New, &Setup { options: &["--max-txn-ops=1000"], ..Setup::default() })
-    })
+    thread_local!(static SERVER: &'static Etcd = own("wide", Release::usual(), &["--max-txn-ops=1000"]));
+    SERVER.with(|server| *server)
+}
+
+/// Starts a server of each version in [`Release::tested`].
+pub fn each_version() -> Vec<&'static Etcd> {
+    Release::tested().into_iter().map(|release| own("version", release, &[])).collect()
+}
+
+/// A source and a destination for each direction between the versions in [`Release::tested`].
+pub fn across_versions() -> Vec<(&'static Etcd, &'static Etcd)> {
+    each_version().into_iter().zip(each_version().into_iter().rev()).collect()
 }
 
 /// A unique prefix. It ends in a slash and Teleport's keys begin with one, so stored keys contain `//`.
@@ -146,9 +170,10 @@ impl Etcd {
         cluster: &str,
         member: &str,
     ) -> Self {
-        let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("etcd-{name}-{}", std::process::id()));
+        let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("etcd-{name}-{port}-{}", std::process::id()));
         drop(std::fs::remove_dir_all(&root));
-        remove_forgotten(root.parent().unwrap());
+        static FORGOTTEN: Once = Once::new();
+        FORGOTTEN.call_once(|| remove_forgotten(root.parent().unwrap()));
         std::fs::create_dir_all(&root).unwrap();
         // Not kept with the other logs: etcd logs the keys of slow requests, whichever client sent them.
         let log = root.join("log");
@@ -162,7 +187,7 @@ impl Etcd {
             .chain(["--initial-cluster", cluster, "--logger", "zap", "--log-level", "warn"])
             .chain((!setup.durable).then_some("--unsafe-no-fsync"))
             // Two versions of a million items exceed the default of 2 GiB.
-            .chain(super::scale::full().then_some("--quota-backend-bytes=8000000000"))
+            .chain(scale::full().then_some("--quota-backend-bytes=8000000000"))
             .map(str::to_owned)
             .collect();
         if let Some(certificates) = setup.certificates {
@@ -174,7 +199,10 @@ impl Etcd {
         }
         arguments.extend(setup.options.iter().map(|&option| option.to_owned()));
         let certificates = setup.certificates.cloned();
-        Self { port, peer, data, log, release, arguments, certificates, process: Arc::default() }
+        let process = Arc::<AtomicI32>::default();
+        let (running, files) = (Arc::clone(&process), data.clone());
+        gone::with_this_thread(move || end(&running, &files));
+        Self { port, peer, data, log, release, arguments, certificates, process }
     }
 
     /// Removes this member from its cluster for good and adds a new one without data, at the same client address.
@@ -408,14 +436,17 @@ impl Etcd {
     }
 }
 
+/// Kills a server if it runs, and removes its data. The log stays.
+fn end(process: &AtomicI32, data: &Path) {
+    if let Some(id) = rustix::process::Pid::from_raw(process.load(Ordering::SeqCst)) {
+        rustix::process::kill_process(id, rustix::process::Signal::KILL).ok();
+    }
+    drop(std::fs::remove_dir_all(data));
+}
+
 impl Drop for Etcd {
     fn drop(&mut self) {
-        if let Some(id) = rustix::process::Pid::from_raw(self.process.load(Ordering::SeqCst)) {
-            rustix::process::kill_process(id, rustix::process::Signal::KILL).ok();
-        }
-        if let Some(root) = self.data.parent().filter(|_| !std::thread::panicking()) {
-            drop(std::fs::remove_dir_all(root));
-        }
+        end(&self.process, &self.data);
     }
 }
 
@@ -694,8 +725,9 @@ fn close(one: &TcpStream, other: &TcpStream) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn etcdctl_reads_and_writes_both_server_versions() {
-    for (server, version) in [(source(), "3.6."), (old(), "3.4.")] {
+    for (server, version) in [(own("new", Release::New, &[]), "3.6."), (old(), "3.4.")] {
         let prefix = prefix("support");
         let key = |name: &[u8]| [prefix.as_bytes(), name].concat();
         server.write(&[(key(b"\0odd\xff\" "), Some(vec![7; 100_000])), (key(b"empty"), Some(vec![]))]);
@@ -716,7 +748,7 @@ fn etcdctl_reads_and_writes_both_server_versions() {
 
 #[test]
 fn a_cluster_of_three_survives_the_kill_of_one_member() {
-    let members = Etcd::cluster("support", Release::New, &Setup::default());
+    let members = Etcd::cluster("support", Release::usual(), &Setup::default());
     members[0].put("/k", "1");
     assert_eq!(members[2].dump("/k")[0].value, b"1");
     members[0].kill();
@@ -731,7 +763,7 @@ fn a_cluster_of_three_survives_the_kill_of_one_member() {
 fn certificates_users_and_proxy_faults_work() {
     let certificates = Certificates::new();
     let setup = Setup { certificates: Some(&certificates), mutual: true, ..Setup::default() };
-    let server = Etcd::start("certificates", Release::New, &setup);
+    let server = Etcd::start("certificates", Release::usual(), &setup);
     server.put("/k", "v");
     let server = Etcd::start("users", Release::Old, &Setup::default());
     server.ask_for_users("reader", "/app/", false);

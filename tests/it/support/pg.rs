@@ -1,17 +1,20 @@
-//! Real PostgreSQL servers: a few shared instances, which start once per test run and end with it.
+//! Real PostgreSQL servers. No two tests share one, because slots, roles, the WAL and open transactions are server-wide.
+//! A server ends with the thread that started it.
 //!
 //! The tests use the newest installed major version from 13 on, or the one in `DRIFTLESS_TEST_PG_BIN`. PostgreSQL
 //! refuses to run as root, so a root test run starts it as an unprivileged user.
 
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 
+use super::gone;
 use super::until::until;
 
 /// The id of a user without privileges.
@@ -22,8 +25,6 @@ pub const PASSWORD: &str = "planted-password-7f3a";
 /// run logs in more than 10 000 times. Roles that tests create keep the usual number.
 const VERIFIER: &str = "SCRAM-SHA-256$1:ZHJpZnRsZXNzLXRlc3RzLg==\
     $pNuNTICFIXmpNdNk0QNrxswxD/xPFYsfQGK/OpTpd+0=:2WnSwjiaarUcN98KWH0U3hHgl8RQWZeVWK1RuPKOfPk=";
-/// Settings of the shared instances. Each new database causes a checkpoint, after which whole pages would fill the WAL.
-const SHARED: &[&str] = &["full_page_writes=off"];
 
 /// A running PostgreSQL server.
 pub struct Pg {
@@ -33,25 +34,19 @@ pub struct Pg {
     pub log: PathBuf,
 }
 
-/// The shared instance that tests replicate from.
+/// This test's server to replicate from.
 pub fn primary() -> &'static Pg {
-    static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("primary", SHARED))
+    thread_local!(static SERVER: &'static Pg = own("primary", &[]));
+    SERVER.with(|server| *server)
 }
 
-/// The shared instance that tests replicate to.
+/// This test's server to replicate to.
 pub fn secondary() -> &'static Pg {
-    static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("secondary", SHARED))
+    thread_local!(static SERVER: &'static Pg = own("secondary", &[]));
+    SERVER.with(|server| *server)
 }
 
-/// The shared instance for tests that search all files of a server. It stays small.
-pub fn searched() -> &'static Pg {
-    static SERVER: OnceLock<Pg> = OnceLock::new();
-    SERVER.get_or_init(|| Pg::start("searched", &[]))
-}
-
-/// Starts an instance for one test, for example because its slot has a name that other tests use too.
+/// Starts one more server for this test, with extra settings.
 pub fn own(name: &str, settings: &[&str]) -> &'static Pg {
     Box::leak(Box::new(Pg::start(name, settings)))
 }
@@ -82,42 +77,74 @@ fn unprivileged(program: &Path) -> Command {
     command
 }
 
-impl Pg {
-    /// Starts a separate server with extra settings (`-c` pairs), for tests that stop or configure it.
-    pub fn start(name: &str, settings: &[&str]) -> Self {
-        let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("pg-{name}-{}", std::process::id()));
-        drop(std::fs::remove_dir_all(&root));
-        // The unprivileged server must be able to reach the data through every parent folder, but a checkout may be in
-        // a private home.
-        let root = if is_root() { std::env::temp_dir().join(root.file_name().unwrap()) } else { root };
-        drop(std::fs::remove_dir_all(&root));
-        remove_forgotten(root.parent().unwrap());
-        std::fs::create_dir_all(&root).unwrap();
-        let (data, log, password) = (root.join("data"), root.join("log"), root.join("password"));
-        let log =
-            super::scale::kept_logs().map_or(log, |kept| kept.join(format!("server-{name}-{}", std::process::id())));
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Creates a new folder that the server's user owns. It is not in the checkout, which may be in a private home.
+fn new_folder(name: &str) -> PathBuf {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    static RUN: LazyLock<PathBuf> = LazyLock::new(|| {
+        remove_forgotten(&std::env::temp_dir());
+        let run = std::env::temp_dir().join(format!("pg-driftless-{}", std::process::id()));
+        drop(std::fs::remove_dir_all(&run));
+        run
+    });
+    let folder = RUN.join(format!("{name}-{}", COUNT.fetch_add(1, Ordering::Relaxed)));
+    std::fs::create_dir_all(&folder).unwrap();
+    if is_root() {
+        std::os::unix::fs::chown(&folder, Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
+    }
+    folder
+}
+
+/// Creates the data folder of a new cluster. It copies the result of one `initdb`, which takes ten times as long.
+fn new_cluster(data: &Path) {
+    static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
+        let folder = new_folder("template");
+        gone::with_this_process(&folder);
+        let (data, password) = (folder.join("data"), folder.join("password"));
         std::fs::write(&password, VERIFIER).unwrap();
-        if is_root() {
-            for path in [&root, &password] {
-                std::os::unix::fs::chown(path, Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
-            }
-        }
-        let bin = bin_dir();
-        let made = unprivileged(&bin.join("initdb"))
-            .args(["-U", "postgres", "-E", "UTF8", "--locale=C", "--no-sync", "-D"])
-            .arg(&data)
-            .arg(format!("--pwfile={}", password.display()))
-            .args(["--auth-local=trust", "--auth-host=scram-sha-256"])
-            .output()
-            .unwrap();
-        assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
-        let port = super::port::free();
-        let server = Self { port, data, bin, log };
-        server.spawn(settings);
-        server.wait_ready();
+        succeed(
+            unprivileged(&bin_dir().join("initdb"))
+                .args(["-U", "postgres", "-E", "UTF8", "--locale=C", "--no-sync", "-D"])
+                .arg(&data)
+                .arg(format!("--pwfile={}", password.display()))
+                .args(["--auth-local=trust", "--auth-host=scram-sha-256"]),
+        );
+        data
+    });
+    succeed(Command::new("cp").arg("-a").arg(&*TEMPLATE).arg(data));
+    // Copies would count as one cluster, because they have the same system identifier. It is the first field of
+    // `pg_control` (`ControlFileData` in pg_control.h). `pg_resetwal` corrects the checksum, and the WAL's header.
+    let identifier = uuid::Uuid::new_v4().as_u64_pair().0 >> 1;
+    let control = std::fs::OpenOptions::new().write(true).open(data.join("global/pg_control")).unwrap();
+    control.write_all_at(&identifier.to_ne_bytes(), 0).unwrap();
+    succeed(unprivileged(&bin_dir().join("pg_resetwal")).arg("--force").arg(data));
+}
+
+impl Pg {
+    /// Starts a server with extra settings (`-c` pairs).
+    pub fn start(name: &str, settings: &[&str]) -> Self {
+        let folder = new_folder(name);
+        let kept = |kept: PathBuf| {
+            kept.join(format!("server-{}-{}", folder.file_name().unwrap().display(), std::process::id()))
+        };
+        let (data, log) = (folder.join("data"), super::scale::kept_logs().map_or(folder.join("log"), kept));
+        new_cluster(&data);
+        let server = Self::serve(data, log, settings);
         if super::scale::kept_logs().is_some() {
             server.sing();
         }
+        server
+    }
+
+    fn serve(data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
+        let server = Self { port: super::port::free(), data: data.clone(), bin: bin_dir(), log };
+        gone::with_this_thread(move || end(&data));
+        server.spawn(settings);
+        server.wait_ready();
         server
     }
 
@@ -125,18 +152,14 @@ impl Pg {
     pub fn standby(&self, name: &str) -> Self {
         let root = self.data.parent().unwrap();
         let (data, log) = (root.join(name).join("data"), self.log.with_extension(name));
-        let copied = unprivileged(&self.bin.join("pg_basebackup"))
-            .args(["-U", "postgres", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "-h"])
-            .arg(root)
-            .args(["-p", &self.port.to_string(), "-D"])
-            .arg(&data)
-            .output()
-            .unwrap();
-        assert!(copied.status.success(), "pg_basebackup: {}", String::from_utf8_lossy(&copied.stderr));
-        let standby = Self { port: super::port::free(), data, bin: self.bin.clone(), log };
-        standby.spawn(&[]);
-        standby.wait_ready();
-        standby
+        succeed(
+            unprivileged(&self.bin.join("pg_basebackup"))
+                .args(["-U", "postgres", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "-h"])
+                .arg(root)
+                .args(["-p", &self.port.to_string(), "-D"])
+                .arg(&data),
+        );
+        Self::serve(data, log, &[])
     }
 
     /// Makes the server log the canary word, just as it would log a secret in a failing statement.
@@ -160,12 +183,11 @@ impl Pg {
             "listen_addresses=127.0.0.1",
             "wal_level=logical",
             "max_wal_senders=40",
-            // Tests share servers, and a stream that a test leaves behind keeps its slot.
-            "max_replication_slots=400",
+            "max_replication_slots=40",
             "max_connections=200",
             "shared_buffers=128MB",
             "fsync=off",
-            // Autovacuum would visit each of the hundreds of databases once a minute.
+            // Autovacuum would write to the WAL at moments that no test chooses.
             "autovacuum_naptime=1h",
             "wal_sender_timeout=10s",
             "log_statement=none",
@@ -227,8 +249,7 @@ impl Pg {
 
     /// The server's parent process.
     fn process(&self) -> Pid {
-        let file = std::fs::read_to_string(self.data.join("postmaster.pid")).unwrap();
-        Pid::from_raw(file.lines().next().unwrap().parse().unwrap()).unwrap()
+        postmaster(&self.data).expect("the server runs")
     }
 
     /// Waits until the server accepts connections.
@@ -279,6 +300,30 @@ impl Pg {
             false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
         }
     }
+}
+
+/// The parent process of the server with this data, if it runs.
+fn postmaster(data: &Path) -> Option<Pid> {
+    let file = std::fs::read_to_string(data.join("postmaster.pid")).ok()?;
+    let process = Pid::from_raw(file.lines().next()?.parse().ok()?)?;
+    // A killed server leaves its file behind, and another process may have its id by now.
+    stat(process)
+        .is_some_and(|(_, parent)| parent == rustix::process::getpid().as_raw_nonzero().get())
+        .then_some(process)
+}
+
+/// Ends the server with this data, even a frozen one, and removes the data. The log stays.
+fn end(data: &Path) {
+    if let Some(server) = postmaster(data) {
+        // On SIGQUIT the server ends its children, and frees its shared memory.
+        let signal = |process, signal| rustix::process::kill_process(process, signal).unwrap_or(());
+        if stat(server).is_some_and(|(state, _)| state == 'T') {
+            children(server).into_iter().chain([server]).for_each(|process| signal(process, Signal::CONT));
+        }
+        signal(server, Signal::QUIT);
+        until("PostgreSQL stops", || !exists(server));
+    }
+    drop(std::fs::remove_dir_all(data));
 }
 
 fn exists(process: Pid) -> bool {

@@ -13,6 +13,12 @@ pub fn full() -> bool {
     cfg!(feature = "prove")
 }
 
+/// Whether the tests run in the long tier (`DRIFTLESS_TEST_LONG`) or above. Then they use the servers that are slow to
+/// build or to start.
+pub fn long() -> bool {
+    full() || std::env::var_os("DRIFTLESS_TEST_LONG").is_some()
+}
+
 /// Picks the size for this run.
 pub fn pick<T>(small: T, large: T) -> T {
     if full() { large } else { small }
