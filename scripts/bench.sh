@@ -6,16 +6,17 @@
 #   postgresql, etcd, dynamodb  the same with one backend
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# Servers run with their usual settings, not with those for short tests.
-export DRIFTLESS_PROVE=1
+
+# With this feature, servers run with their usual settings, not with those for short tests.
+bench() { for name; do cargo bench --locked --features prove --bench "$name"; done; }
 
 echo "machine: $(nproc) cores, $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1), load $(cut -d' ' -f1 /proc/loadavg)"
 case "${1:-}" in
-  own) cargo bench --locked --bench pipeline && cargo bench --locked --bench delay && cargo bench --locked --bench journal ;;
-  journal) cargo bench --locked --bench journal ;;
-  peers) cargo bench --locked --bench peers && cargo bench --locked --bench etcd && cargo bench --locked --bench dynamodb ;;
-  postgresql) cargo bench --locked --bench peers ;;
-  etcd) cargo bench --locked --bench etcd ;;
-  dynamodb) cargo bench --locked --bench dynamodb ;;
+  own) bench pipeline delay journal ;;
+  journal) bench journal ;;
+  peers) bench peers etcd dynamodb ;;
+  postgresql) bench peers ;;
+  etcd) bench etcd ;;
+  dynamodb) bench dynamodb ;;
   *) echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb" >&2; exit 2 ;;
 esac

@@ -9,7 +9,7 @@ trap 'rm -rf "$clone"' EXIT
 git clone --quiet "$here" "$clone/driftless"
 cd "$clone/driftless"
 # The clone must build everything itself, and the caller's settings must not change the size of the tests.
-unset CARGO_TARGET_DIR DRIFTLESS_PROVE
+unset CARGO_TARGET_DIR DRIFTLESS_TEST_LONG
 for target in demo test; do
   begun=$SECONDS
   make --no-print-directory "$target"

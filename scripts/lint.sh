@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks formatting, then runs clippy with warnings as errors: on everything with all features, and on the product with
-# no feature and with each one alone.
+# Checks formatting, then runs clippy with warnings as errors: on everything with all features. With the argument
+# "features" it runs clippy on the product with no feature and with each one alone instead.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,15 +11,18 @@ for tool in fmt clippy; do
   fi
 done
 
-cargo fmt --all --check
 clippy() {
-  echo "clippy ${*:-with the default features}"
+  echo "clippy $*"
   cargo clippy --locked --quiet "$@" -- -D warnings
 }
-clippy --workspace --all-targets --all-features
+
+if [ "${1:-}" != features ]; then
+  cargo fmt --all --check
+  clippy --workspace --all-targets --all-features
+  exit
+fi
 clippy --no-default-features
 # Read the names from Cargo.toml, so that a new backend is also checked alone.
-features=$(sed -n '/^\[features\]/,/^\[/p' Cargo.toml | grep -oE '^[a-z0-9_-]+ *=' | tr -d ' =' | grep -vx default)
-for feature in $features; do
+for feature in $(sed -n 's/^default = \[\(.*\)\]/\1/p' Cargo.toml | tr -d '",'); do
   clippy --no-default-features --features "$feature"
 done

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Installs what is missing for a build ("build"), for the tests ("servers"), or for the tests of the status page
-# ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure ("azure"). Changes nothing if
-# nothing is missing.
+# Installs what is missing for a build ("build"), for the gate ("servers"), for the long tier beside those ("long"), or
+# for the tests of the status page ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure
+# ("azure"). Changes nothing if nothing is missing.
 set -euo pipefail
+cd "$(dirname "$0")/.."
 
 missing=()
 need() { command -v "$1" >/dev/null 2>&1 || missing+=("${@:2}"); }
@@ -41,6 +42,7 @@ for part in "$@"; do
       need sqlite3 sqlite3
       need setpriv util-linux
       need strings binutils
+      need git git
       # The oldest supported etcd, and the client with which the tests read every etcd server.
       need etcd etcd-server
       need etcdctl etcd-client
@@ -55,9 +57,10 @@ for part in "$@"; do
       need kcat kcat
       # An independent client of buckets.
       need rclone rclone
-      # scripts/go_server.sh builds a newer etcd and an S3 server with it.
+      # Debian has no small S3 server with conditional writes, so scripts/go_server.sh builds one.
       need go golang-go
       ;;
+    long) ;;
     browser)
       need chromedriver chromium chromium-driver
       need curl curl
@@ -65,7 +68,7 @@ for part in "$@"; do
     monitoring) need promtool prometheus ;;
     azure) need npm nodejs npm ;;
     packages) need mmdebstrap mmdebstrap ;;
-    *) echo "usage: needs.sh [build] [servers] [browser] [monitoring] [packages] [azure]" >&2; exit 2 ;;
+    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure]" >&2; exit 2 ;;
   esac
 done
 
@@ -101,16 +104,18 @@ if ! command -v cargo >/dev/null 2>&1; then
 fi
 
 if [[ " $* " == *" servers "* ]]; then
-  cd "$(dirname "$0")/.."
-  scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/jars.sh kafka kafka
+fi
+
+if [[ " $* " == *" long "* ]]; then
+  scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
   # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
   [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi
 
 if [[ " $* " == *" azure "* ]]; then
   # Microsoft's emulator of Azure Blob Storage.
-  azurite=${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/fixtures/azurite
+  azurite=${CARGO_TARGET_DIR:-target}/fixtures/azurite
   [ -d "$azurite/node_modules" ] || npm install --prefix "$azurite" --no-audit --no-fund --ignore-scripts azurite@3.37.0
 fi

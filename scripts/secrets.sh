@@ -4,7 +4,7 @@
 #   all output of the program and the library,
 #   the pages of the program (/metrics, /status.json, /readyz),
 #   the logs of the PostgreSQL servers.
-# A debug build with small sizes is enough: a leak does not depend on either.
+# The long tier with its small sizes is enough: a leak does not depend on a size.
 # Argument: a folder that an earlier run kept (DRIFTLESS_KEEP_LOGS). Then it runs no test, and only searches there.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -49,9 +49,7 @@ if [ -z "$kept" ]; then
   kept="$work/kept"
   mkdir "$kept"
   chmod 1777 "$kept"
-  unset DRIFTLESS_PROVE
-  # The proof of the upgrade needs an earlier program, which only `make prove` builds.
-  if ! DRIFTLESS_KEEP_LOGS="$kept" cargo test --locked --no-fail-fast -- --skip prove::upgrade::; then
+  if ! DRIFTLESS_KEEP_LOGS="$kept" scripts/test.sh long; then
     trap - EXIT
     echo "a test has failed, so that what follows it was not run; the logs are in $kept" >&2
     exit 1

@@ -25,9 +25,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use run::{Report, Run};
 
-/// LIMIT: seeds that every run tries. They find each known way to break the engine, in less than a minute.
-const FIXED: u64 = 300;
-/// LIMIT: more seeds, which are new with every commit.
+/// LIMIT: seeds of the gate. They find each way to break the engine in `tests/mutants`.
+const GATE: u64 = 100;
+/// LIMIT: fixed seeds of the long tier, those of the gate included.
+const LONG: u64 = 300;
+/// LIMIT: more seeds of the long tier, which are new with every commit.
 const OF_THE_COMMIT: u64 = 100;
 /// LIMIT: failing seeds after which a run ends. A stuck engine makes each of them slow.
 const FAILURES: usize = 3;
@@ -36,26 +38,13 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
 }
 
-fn commit() -> String {
-    let asked = || {
-        let git = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
-        String::from_utf8(git.stdout).ok().filter(|hash| git.status.success() && !hash.is_empty())
-    };
-    std::env::var("DRIFTLESS_COMMIT").ok().or_else(asked).unwrap_or_else(|| "no commit".into())
-}
-
-fn seeds() -> Vec<u64> {
-    if let Some(seed) = number("DRIFTLESS_SEED") {
-        return vec![seed];
-    }
-    if let Some(count) = number("DRIFTLESS_SEEDS") {
-        return (1..=count).collect();
-    }
-    let base = commit()
-        .trim()
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
-    (1..=FIXED).chain((0..OF_THE_COMMIT).map(|n| base.wrapping_add(n))).collect()
+/// Seeds that are new with every commit, and the same in every run of it.
+fn seeds_of_the_commit() -> impl Iterator<Item = u64> {
+    let git = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
+    let commit = git.map(|git| git.stdout).unwrap_or_default();
+    let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let base = commit.iter().fold(0xcbf2_9ce4_8422_2325, fnv);
+    (0..OF_THE_COMMIT).map(move |n| base.wrapping_add(n))
 }
 
 fn one(seed: u64, trace: bool) -> Result<Report, String> {
@@ -68,12 +57,24 @@ fn one(seed: u64, trace: bool) -> Result<Report, String> {
 
 #[test]
 fn every_seed_keeps_the_promises() {
+    match number("DRIFTLESS_SEED") {
+        Some(seed) => simulate(&[seed]),
+        None => simulate(&Vec::from_iter(1..=number("DRIFTLESS_SEEDS").unwrap_or(GATE))),
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn more_seeds_and_those_of_the_commit_keep_the_promises() {
+    simulate(&Vec::from_iter((GATE + 1..=LONG).chain(seeds_of_the_commit())));
+}
+
+fn simulate(seeds: &[u64]) {
     let trace = std::env::var_os("DRIFTLESS_TRACE").is_some();
     if trace {
         let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).without_time();
         subscriber.with_writer(std::io::stderr).init();
     }
-    let seeds = seeds();
     let next = AtomicUsize::new(0);
     let failed = Mutex::new(Vec::new());
     let total = Mutex::new(Report::default());

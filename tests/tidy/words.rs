@@ -1,6 +1,6 @@
 //! Checks words: one for each concept, no marks of unfinished work, and no references to private machines or papers.
 
-use crate::{File, files, programs, report, rust};
+use crate::{File, files, programs, report, root, rust};
 
 /// Banned words, each with what to write instead. They match as whole words in any case, in code, comments, strings and
 /// documents.
@@ -135,12 +135,16 @@ fn no_unfinished_code_or_disabled_tests() {
     const MACROS: &[&str] = &["dbg!", "todo!", "unimplemented!"];
     let mut findings = Vec::new();
     for (path, source) in rust(&["src", "simulator", "tests", "benches"]) {
-        for (number, line) in source.lines.iter().enumerate() {
+        let file = std::fs::read_to_string(root().join(&path)).unwrap();
+        for (number, (line, text)) in source.lines.iter().zip(file.lines()).enumerate() {
             if let Some(word) = MACROS.iter().find(|word| line.code.contains(**word)) {
                 findings.push(format!("{path}:{}: `{word}`", number + 1));
             }
-            if line.code.contains("#[ignore") || line.code.contains("#[should_panic") {
-                findings.push(format!("{path}:{}: a test runs and asserts, or is not there", number + 1));
+            if line.code.contains("#[ignore") && !text.contains("#[ignore = \"make test-long\"]") {
+                findings.push(format!("{path}:{}: only the long tier is ignored: `make test-long`", number + 1));
+            }
+            if line.code.contains("#[should_panic") && !text.contains("(expected = \"known fault: ") {
+                findings.push(format!("{path}:{}: an expected failure names its `known fault: …`", number + 1));
             }
         }
     }
