@@ -48,6 +48,9 @@ prove 3.7 engine-and-delay scripts/bench.sh own
 prove 3.8 secrets scripts/secrets.sh
 prove 3.9 standby tests prove::standby::
 prove 3.10 later-tables tests prove::raw::table_made_later
+prove 3.11 sqlite-delay tests sqlite::following::half_of_all
+prove 3.12 sqlite-idle tests sqlite::following::following_an_idle
+prove 3.13 postgresql-delay tests pgstream::a_commit_arrives
 prove 4.1 journal-rate scripts/bench.sh journal
 prove 4.2 fanout tests prove::fanout::
 prove 4.3 damage tests prove::damage::

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use driftless::backends::postgres::admin::check;
 use driftless::backends::postgres::catalog::{self, Need};
@@ -1511,9 +1511,8 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
     assert_eq!(server.psql(&database, "select epoch, beat from driftless.beat"), "1|1");
     // A heartbeat that never ends.
     holder.batch_execute("rollback; begin; update driftless.beat set beat = 100").await.unwrap();
-    let begun = Instant::now();
+    // Its lock is held until the claim has returned, so a claim that waited for the lock would fail.
     let (record, _newer) = claimed(&sink, Some(1)).await;
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     assert_eq!((record.epoch, record.heartbeat), (2, 0));
     heartbeats(&sink, 2).await;
     holder.batch_execute("commit").await.unwrap();

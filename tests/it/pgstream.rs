@@ -674,6 +674,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "prove")]
 async fn a_commit_arrives_without_delay() {
     let mut stream = Stream::begin(pg::primary(), "delay", "create table t (id int primary key)").await;
     stream.sql("insert into t values (0)");
@@ -685,13 +686,15 @@ async fn a_commit_arrives_without_delay() {
     for id in 1..200 {
         let lines = stream.lines.len();
         client.execute("insert into t values ($1)", &[&id]).await.unwrap();
-        let committed = Instant::now();
+        let committed = std::time::Instant::now();
         while stream.lines.len() == lines {
             stream.next().await.unwrap();
         }
         delays.push(committed.elapsed());
     }
     delays.sort_unstable();
-    // The median, because the machine may be busy in between. If a commit waited for anything, it would take 200 ms.
-    assert!(delays[100] < Duration::from_millis(20), "median {:?}, longest {:?}", delays[100], delays[198]);
+    let text = format!("median {:?}, longest {:?}", delays[100], delays[198]);
+    crate::support::scale::figure("3.13", "postgresql-delay", &text);
+    // If a commit waited for anything, it would take 200 ms.
+    assert!(delays[100] < Duration::from_millis(20), "{text}");
 }

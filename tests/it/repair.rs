@@ -10,8 +10,6 @@ use crate::support::program::Site;
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long the destination accepts no commit.
-const HELD: Duration = Duration::from_secs(2);
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {
@@ -33,11 +31,17 @@ fn a_repair_returns_only_when_it_is_durable() {
     // This lock allows reads but blocks writes.
     let mut holder = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let mut input = holder.stdin.take().unwrap();
-    writeln!(input, "begin; lock table kv in share mode; select pg_sleep({}); commit;", HELD.as_secs()).unwrap();
-    drop(input);
+    writeln!(input, "begin; lock table kv in share mode;").unwrap();
     let locks = "select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'";
     site.wait("a session holds the lock", PATIENCE, || sink.run(locks) == "1");
-    let verdict = site.done("verify", &["--repair"]);
+    let verdict = std::thread::scope(|scope| {
+        let repair = scope.spawn(|| site.done("verify", &["--repair"]));
+        let waiting = "select count(*) from pg_locks where relation = 'kv'::regclass and not granted";
+        site.wait("the repair waits for the lock", PATIENCE, || sink.run(waiting) != "0");
+        assert!(!repair.is_finished(), "the repair has returned before its commit");
+        drop(input);
+        repair.join().unwrap()
+    });
     assert_eq!((&verdict["equal"], &verdict["repaired"]), (&true.into(), &1.into()), "{verdict}");
     assert!(holder.wait().unwrap().success());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));

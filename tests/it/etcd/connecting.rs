@@ -292,7 +292,7 @@ async fn reads_continue_on_another_member_after_a_kill() {
 
 #[tokio::test]
 async fn peers_of_two_clusters_are_an_error() {
-    let [new, old] = etcd::each_version();
+    let (new, old) = (etcd::source(), etcd::old());
     let way = Proxy::to(new.port);
     let both = Options { peers: vec![way.url(), old.url()], ..options(new, "/t/") };
     let cluster = Cluster::new(&both).unwrap();
@@ -311,7 +311,7 @@ async fn peers_of_two_clusters_are_an_error() {
 /// unreachable for a moment, the stream must not end.
 #[tokio::test]
 async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
-    let [new, old] = etcd::each_version();
+    let (new, old) = (etcd::source(), etcd::old());
     let (one, other) = (Proxy::to(new.port), Proxy::to(new.port));
     let peers = vec![one.url(), other.url()];
     let cluster = Cluster::new(&Options { peers, ..options(new, "/t/") }).unwrap();

@@ -15,7 +15,7 @@ use driftless::backends::etcd::{Cluster, EtcdStore, Options, Role};
 use driftless::model::{Batch, Layout, PartitionId, Position, Steps};
 use driftless::store::Store;
 
-use crate::support::etcd::{self, Etcd};
+use crate::support::etcd::Etcd;
 
 fn options(server: &Etcd, prefix: &str) -> Options {
     Options::new("test", Role::Source, &[server.url()], prefix)

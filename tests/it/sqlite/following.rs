@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use driftless::backends::sqlite::SqliteSource;
 use driftless::error::Fault;
@@ -459,13 +459,13 @@ fn pick_up(journal: &str, pause: &str) -> (f64, f64) {
 }
 
 #[test]
+#[cfg(feature = "prove")]
 fn half_of_all_changes_arrive_within_20_ms_and_hardly_delay_the_writer() {
-    for (journal, pause) in [("delete", "0.02"), ("wal", "0.02")] {
-        // Other tests use the same machine, so the test repeats the measurement until one round is good, and leaves the
-        // slowest changes to `make bench`.
-        let rounds = (0..10).map(|_| pick_up(journal, pause));
-        let good = |(late, held): &(f64, f64)| *late < 20.0 && *held < 5.0;
-        assert!(rounds.into_iter().any(|round| good(&round)), "{journal}: see the figures above");
+    for journal in ["delete", "wal"] {
+        let (late, held) = pick_up(journal, "0.02");
+        let text = format!("{journal}: median {late:.1} ms; a commit waited at most {held:.1} ms");
+        crate::support::scale::figure("3.11", "sqlite-delay", &text);
+        assert!(late < 20.0 && held < 5.0, "{text}");
     }
 }
 
@@ -478,6 +478,7 @@ fn a_writer_that_never_pauses_is_followed_and_not_blocked() {
 }
 
 #[test]
+#[cfg(feature = "prove")]
 fn following_an_idle_source_costs_almost_no_cpu() {
     for journal in ["delete", "wal"] {
         let backend = Lite::teleport(journal);
@@ -488,13 +489,17 @@ fn following_an_idle_source_costs_almost_no_cpu() {
             let pin = source.pin().await.unwrap();
             let mut tail = source.tail(&pin, &Pool::new(8, 1 << 16)).await.unwrap();
             drop(tokio::time::timeout(Duration::from_millis(200), tail.next()).await);
-            let (before, begun) = (following_threads(), Instant::now());
+            let (before, begun) = (following_threads(), std::time::Instant::now());
             tokio::time::sleep(Duration::from_secs(2)).await;
             let (after, span) = (following_threads(), begun.elapsed().as_secs_f64());
             // Other tests may follow files at the same time. The thread that did the least is an idle one.
             let used = before.iter().filter_map(|(thread, used)| Some(after.get(thread)? - used));
             let share = used.fold(f64::MAX, f64::min) / span;
-            println!("idle {journal}: {:.2} % of a core", share * 100.0);
+            crate::support::scale::figure(
+                "3.12",
+                "sqlite-idle",
+                format!("{journal}: {:.2} % of a core", share * 100.0),
+            );
             assert!(share < 0.03, "{journal}: {:.2} % of a core", share * 100.0);
             drop(tail);
         });
@@ -502,6 +507,7 @@ fn following_an_idle_source_costs_almost_no_cpu() {
 }
 
 /// The CPU seconds of each thread that follows a file, as the scheduler counts them.
+#[cfg(feature = "prove")]
 fn following_threads() -> std::collections::BTreeMap<std::ffi::OsString, f64> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let named = tasks.filter(|task| {

@@ -1,3 +1,22 @@
+//! Cleans up after what is never dropped: Rust drops no `static` and no leaked value, and a killed process drops
+//! nothing.
+
+use std::cell::RefCell;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Removes a folder once this process is gone.
+#[expect(clippy::zombie_processes, reason = "the script ends after this process")]
+pub fn with_this_process(folder: &Path) {
+    // The kernel closes the pipe when this process ends. The script runs in its own process group, so that Ctrl-C
+    // does not reach it.
+    let script = "cat >/dev/null; rm -rf -- \"$1\"";
+    let mut command = Command::new("sh");
+    command.args(["-c", script, "sh"]).arg(folder).process_group(0).current_dir("/");
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    std::mem::forget(child.stdin.take());
+}
 /// Calls `end` when this thread ends. Each test runs on a thread of its own, so that is the end of the test.
 pub fn with_this_thread(end: impl FnOnce() + 'static) {
     struct Ends(Vec<Box<dyn FnOnce()>>);

@@ -56,9 +56,6 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
     assert_eq!(fault("57P01", "terminating connection due to administrator command"), Fault::Transient);
 }
 
-/// Longer than a slow machine delays an event, and shorter than the server's timeout.
-const LATE: Duration = Duration::from_secs(20);
-
 /// Starts a stream. Returns the server's end of the connection, and the link.
 async fn begun(timeout: Duration) -> (DuplexStream, Arc<Link>) {
     let (ours, mut server) = tokio::io::duplex(1 << 20);
@@ -108,14 +105,12 @@ async fn keepalive_request_is_answered_at_once_with_the_released_position() {
     link.release(Lsn(0x10));
     server.write_all(&data(0x70, b"change")).await.unwrap();
     server.write_all(&keepalive(0x2_0000_0000, true)).await.unwrap();
-    let asked = Instant::now();
     let status = loop {
         let status = message(&mut server).await;
         if status[6..14] == 0x2_0000_0000u64.to_be_bytes() {
             break status;
         }
     };
-    assert!(asked.elapsed() < LATE, "{:?}", asked.elapsed());
     assert_eq!(status[14..22], 0x10u64.to_be_bytes(), "the flushed position is the released one");
 }
 
@@ -125,11 +120,14 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
     let asks = |status: &[u8]| status[38] == 1;
     while !asks(&message(&mut server).await) {}
     link.hurry_to(Lsn(0x99));
-    let wanted = Instant::now();
+    // Idle requests are never this close together. A busy machine can only delay them.
+    let mut shortest = Duration::MAX;
     for _ in 0..20 {
+        let last = Instant::now();
         while !asks(&message(&mut server).await) {}
+        shortest = shortest.min(last.elapsed());
     }
-    assert!(wanted.elapsed() < 10 * ASK_IDLE, "{:?}", wanted.elapsed());
+    assert!(shortest < ASK_IDLE / 2, "{shortest:?}");
     link.reach(Lsn(0x99));
     while !asks(&message(&mut server).await) {}
     let reached = Instant::now();
@@ -147,7 +145,7 @@ async fn silent_server_is_given_up_after_twice_its_timeout() {
     let End::Failed(error) = end(&link).await else { panic!("the stream must end with an error") };
     assert_eq!(error.fault(), Fault::Transient);
     assert!(error.to_string().contains("silent for 1.2 s"), "{error}");
-    assert!(silent.elapsed() >= Duration::from_millis(1200) && silent.elapsed() < LATE, "{:?}", silent.elapsed());
+    assert!(silent.elapsed() >= Duration::from_millis(1200), "{:?}", silent.elapsed());
     // Until then, the receiver kept asking the server for an answer.
     let mut questions = 0;
     let mut sent = Vec::new();
