@@ -1,5 +1,5 @@
-//! Real PostgreSQL servers. No two tests share one, because slots, roles, the WAL and open transactions are server-wide.
-//! A server ends with the thread that started it.
+//! Real PostgreSQL servers. No two running tests share one, because slots, the WAL and open transactions are
+//! server-wide.
 //!
 //! The tests use the newest installed major version from 13 on, or the one in `DRIFTLESS_TEST_PG_BIN`. PostgreSQL
 //! refuses to run as root, so a root test run starts it as an unprivileged user.
@@ -8,14 +8,14 @@ use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 
 use super::gone;
-use super::until::until;
+use super::until::{PATIENCE, until, within};
 
 /// The id of a user without privileges.
 const UNPRIVILEGED: u32 = 65534;
@@ -36,17 +36,40 @@ pub struct Pg {
 
 /// This test's server to replicate from.
 pub fn primary() -> &'static Pg {
-    thread_local!(static SERVER: &'static Pg = own("primary", &[]));
+    thread_local!(static SERVER: &'static Pg = borrow());
     SERVER.with(|server| *server)
 }
 
 /// This test's server to replicate to.
 pub fn secondary() -> &'static Pg {
-    thread_local!(static SERVER: &'static Pg = own("secondary", &[]));
+    thread_local!(static SERVER: &'static Pg = borrow());
     SERVER.with(|server| *server)
 }
 
-/// Starts one more server for this test, with extra settings.
+/// Lends this test a server that no other test is using. A start would cost more than most tests, so the server goes to
+/// another test afterwards: without slots and sessions, but with the databases and roles of earlier tests.
+fn borrow() -> &'static Pg {
+    static IDLE: Mutex<Vec<&Pg>> = Mutex::new(Vec::new());
+    const RESET: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
+                         where backend_type in ('client backend', 'walsender') and pid <> pg_backend_pid(); \
+                         select pg_drop_replication_slot(slot_name) from pg_replication_slots";
+    let idle = IDLE.lock().unwrap().pop();
+    let server = idle.unwrap_or_else(|| {
+        // Each new database causes a checkpoint, after which whole pages would fill the WAL.
+        let server = Pg::create("lent", &["full_page_writes=off"]);
+        gone::with_this_process(&server.data);
+        Box::leak(Box::new(server))
+    });
+    gone::with_this_thread(move || {
+        // A terminated session holds its slot for another moment.
+        if within(PATIENCE, || server.try_psql("postgres", RESET).is_ok()) {
+            IDLE.lock().unwrap().push(server);
+        }
+    });
+    server
+}
+
+/// As [`Pg::start`], for code that needs the server as long as the test runs.
 pub fn own(name: &str, settings: &[&str]) -> &'static Pg {
     Box::leak(Box::new(Pg::start(name, settings)))
 }
@@ -125,8 +148,19 @@ fn new_cluster(data: &Path) {
 }
 
 impl Pg {
-    /// Starts a server with extra settings (`-c` pairs).
+    /// Starts a new server with extra settings (`-c` pairs), for a test that configures or stops it. The server ends
+    /// with this thread.
     pub fn start(name: &str, settings: &[&str]) -> Self {
+        Self::create(name, settings).for_this_thread()
+    }
+
+    fn for_this_thread(self) -> Self {
+        let data = self.data.clone();
+        gone::with_this_thread(move || end(&data));
+        self
+    }
+
+    fn create(name: &str, settings: &[&str]) -> Self {
         let folder = new_folder(name);
         let kept = |kept: PathBuf| {
             kept.join(format!("server-{}-{}", folder.file_name().unwrap().display(), std::process::id()))
@@ -141,8 +175,7 @@ impl Pg {
     }
 
     fn serve(data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
-        let server = Self { port: super::port::free(), data: data.clone(), bin: bin_dir(), log };
-        gone::with_this_thread(move || end(&data));
+        let server = Self { port: super::port::free(), data, bin: bin_dir(), log };
         server.spawn(settings);
         server.wait_ready();
         server
@@ -159,7 +192,7 @@ impl Pg {
                 .args(["-p", &self.port.to_string(), "-D"])
                 .arg(&data),
         );
-        Self::serve(data, log, &[])
+        Self::serve(data, log, &[]).for_this_thread()
     }
 
     /// Makes the server log the canary word, just as it would log a secret in a failing statement.

@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+/// How long a test waits for anything that must happen. It only ends a test that hangs, and is no claim about speed.
+pub const PATIENCE: Duration = Duration::from_secs(if cfg!(feature = "prove") { 1_800 } else { 180 });
+
 /// Polls `is`, and returns whether it held within `patience`.
 ///
 /// Most conditions start a program, and checking them without a break would take a core from the other tests. So
@@ -21,7 +24,7 @@ pub fn within(patience: Duration, mut is: impl FnMut() -> bool) -> bool {
     }
 }
 
-/// Waits until a condition holds, for up to three minutes.
+/// Waits until a condition holds, for up to [`PATIENCE`].
 pub fn until(what: &str, is: impl FnMut() -> bool) {
-    assert!(within(Duration::from_secs(180), is), "timed out waiting until {what}");
+    assert!(within(PATIENCE, is), "timed out waiting until {what}");
 }
