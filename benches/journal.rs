@@ -39,6 +39,7 @@ use driftless::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scop
 use driftless::pool::Pool;
 use driftless::sink::Limits;
 use driftless::source::{Fut, Source, Tail};
+use driftless::timing::Timing;
 use tokio::sync::watch;
 
 #[global_allocator]
@@ -323,6 +324,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
             names: Vec::new(),
             ack: Ack::Journal,
             memory: MEMORY,
+            periods: Timing::default().periods,
             disk: Box::new(move || {
                 let noted = Noted { folder: Folder::own(&path)?, asked: Arc::clone(&notes) };
                 Ok(Arc::new(noted) as Arc<dyn Disk>)
@@ -480,6 +482,7 @@ async fn engine(span: Span, total: u64) -> Duration {
             starts_with_diff: false,
             replace_copy: false,
             takeover: false,
+            timing: Timing::default(),
         },
         source: Arc::clone(&past) as Arc<dyn Source>,
         source_store: Arc::new(EmptyStore),

@@ -17,6 +17,7 @@ use driftless::engine::status::Shared;
 use driftless::model::{Owner, Scope, StreamId};
 use driftless::sink::{Limits, Sink as _};
 use driftless::source::Source;
+use driftless::timing::Timing;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -75,6 +76,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             starts_with_diff: false,
             replace_copy: false,
             takeover: false,
+            timing: Timing::default(),
         },
         source: Arc::clone(&source) as Arc<dyn Source>,
         source_store: source as _,

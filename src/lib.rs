@@ -24,6 +24,7 @@ pub mod sink;
 pub mod source;
 pub mod store;
 pub mod telemetry;
+pub mod timing;
 pub mod tls;
 mod without;
 pub mod yaml;

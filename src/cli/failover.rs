@@ -7,7 +7,6 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -29,9 +28,6 @@ use crate::commands::route::Route;
 use crate::config::{self, Config};
 use crate::error::{Error, Result};
 use crate::model::Layout;
-
-/// Pause between two checks of `gate --wait`.
-const GATE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) async fn promote(mut config: Config, options: &Promote, printer: Printer) -> Result<Exit> {
     if !options.dry_run {
@@ -209,7 +205,7 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
         if !std::mem::replace(&mut has_logged, true) {
             tracing::info!("waiting until `driftless promote` has made {name} the live store");
         }
-        tokio::time::sleep(GATE_POLL_INTERVAL).await;
+        tokio::time::sleep(config.timing.periods.gate).await;
     }
 }
 

@@ -43,7 +43,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
     }
     let mut running = JoinSet::new();
     for (name, reader) in readers {
-        running.spawn(capture_with_retries(name, reader, stop.clone()));
+        running.spawn(capture_with_retries(name, reader, config.timing.periods.retry, stop.clone()));
     }
     let mut first = Ok(());
     while let Some(ended) = running.join_next().await {
@@ -56,8 +56,13 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
     first
 }
 
-/// Captures one source, and retries after temporary errors.
-async fn capture_with_retries(name: String, reader: Reader, mut stop: watch::Receiver<bool>) -> Result<()> {
+/// Captures one source, and retries after temporary errors. `longest` caps the pause between two attempts.
+async fn capture_with_retries(
+    name: String,
+    reader: Reader,
+    longest: Duration,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
     let (mut failures, mut has_worked) = (0, false);
     loop {
         tracing::info!(source = name, "capturing into the journal");
@@ -71,13 +76,13 @@ async fn capture_with_retries(name: String, reader: Reader, mut stop: watch::Rec
         let was_steady = begun.elapsed() > STEADY;
         has_worked |= was_steady;
         failures = if was_steady { 1 } else { failures + 1 };
-        let pause = match retry::of_attempt(error.fault(), failures, has_worked) {
+        let pause = match retry::of_attempt(error.fault(), failures, has_worked, longest) {
             Reaction::Stop => {
                 drop(reader.stop().await);
                 return Err(error.during(format!("capture {name}")));
             }
             // The journal records the gap, and the capture continues after it.
-            Reaction::Resync => retry::pause(failures),
+            Reaction::Resync => retry::pause(failures, longest),
             Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
         };
         tracing::warn!(source = name, %error, ?pause, "capturing failed; retrying after a pause");

@@ -9,7 +9,7 @@ use crate::commands::cost::cost;
 use crate::commands::objects::{self, ObjectRoute};
 use crate::commands::outcome::{CheckResult, Policy};
 use crate::commands::route::{Route, open};
-use crate::commands::status::{OWNER_WATCH, inspect};
+use crate::commands::status::inspect;
 use crate::commands::{owner, pair, shared, work};
 use crate::config::{Config, Pipeline, Snapshot};
 use crate::engine::preflight::{self, refusals};
@@ -304,7 +304,7 @@ impl Findings {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }
-        tokio::time::sleep(OWNER_WATCH).await;
+        tokio::time::sleep(route.timing.limits.owner_watch).await;
         let later = inspect(route).await.ok()??;
         (later.activity() != record.activity()).then_some(later.owner)
     }

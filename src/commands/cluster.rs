@@ -33,8 +33,6 @@ const NEEDED: [&str; 2] = ["host", "user"];
 /// whether a store includes the bounds in a scan.
 const NEEDED_KEYS: [(&[u8], &[u8]); 2] =
     [(b"/authorities/", b"/authorities0"), (b"/cluster_configuration/", b"/cluster_configuration0")];
-/// LIMIT: how long `promote` may spend counting items.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: how many key ranges are read at the same time, and the size of one page of rows in bytes.
 const AT_ONCE: usize = 8;
 const PAGE_BYTES: usize = 1 << 20;
@@ -164,11 +162,11 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 }
 
 /// Reads the cluster and its authorities, and counts all items. If a store is so large that this takes more than
-/// [`COUNT_TIMEOUT`], leaves the counts out.
+/// `timeout`, leaves the counts out.
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
+pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: Duration) -> Result<Contents> {
     let needed = async {
         let mut ranges = Vec::new();
         let whole = store.ranges(1).await?;
@@ -177,7 +175,7 @@ pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies) -> Result
         }
         scan(store, bodies, &ranges).await
     };
-    let (needed, all) = tokio::join!(needed, tokio::time::timeout(COUNT_TIMEOUT, read(store, bodies)));
+    let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
     let Contents { cluster, authorities, .. } = needed?;
     let Contents { items, classes, .. } = all.unwrap_or_else(|_| Ok(Contents::default()))?;
     Ok(Contents { cluster, authorities, items, classes })

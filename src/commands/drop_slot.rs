@@ -35,7 +35,7 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
         refuse_shared(config, pipeline)?;
         let name = &pipeline.name;
         let local = Local::new(&config.state_dir, name);
-        if matches!(control::ask(&local, Request::Status, std::time::Duration::from_secs(2)).await, Ok(Some(_))) {
+        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(Some(_))) {
             let what = format!("cannot drop the slot of {name}: a process runs this pipeline; stop it first");
             return Err(Error::config(what));
         }

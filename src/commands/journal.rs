@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde::Serialize;
 
@@ -23,9 +23,6 @@ use crate::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;
-
-/// LIMIT: how long to wait for an answer on a control socket, when checking whether a process uses a journal.
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The contents of a journal.
 pub struct Listing {
@@ -212,7 +209,7 @@ pub async fn warn_of_unread(config: &Config) {
     for log in unread(config) {
         let local = Local::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
-        if matches!(control::ask(&local, Request::Status, TIMEOUT).await, Ok(None)) {
+        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(None)) {
             tracing::warn!(journal = log.name, "{}", advice(&log.folder.display().to_string()));
         }
     }

@@ -4,16 +4,10 @@
 //! to start while the opposite stream runs. But after an outage, both may start at the same time. So one of the two
 //! streams repeats the check while it runs. Invariant: if both streams run, only one of them stops.
 
-use std::time::Duration;
-
 use tokio::sync::watch;
 
 use crate::commands::route::Route;
 use crate::error::{Error, Fault, Result};
-
-/// LIMIT: how often to look for the opposite stream. Until the next check, changes may loop. Each check is one short
-/// query to the source.
-const EVERY: Duration = Duration::from_secs(10);
 
 /// Fails if a running stream copies from the destination into the source. `place` is the destination's identity.
 ///
@@ -47,11 +41,11 @@ async fn wait_for_opposite(route: &Route) -> Error {
         match identity_to_watch(route).await {
             Ok(Some(place)) => break place,
             Ok(None) => std::future::pending().await,
-            Err(_) => tokio::time::sleep(EVERY).await,
+            Err(_) => tokio::time::sleep(route.timing.periods.opposite).await,
         }
     };
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(route.timing.periods.opposite).await;
         match refuse(route, &place).await {
             Err(error) if error.fault() == Fault::Config => return error,
             _ => {}

@@ -8,15 +8,13 @@ use crate::commands::route::Route;
 use crate::error::Result;
 use crate::model::Finding;
 
-/// LIMIT: how long both sides may take to answer. If they take longer, driftless does not compare them.
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a running pipeline repeats the comparison, because clocks drift.
 const AGAIN: Duration = Duration::from_secs(3600);
 
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
 pub async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
-    let Ok(found) = tokio::time::timeout(TIMEOUT, compared(route)).await else { return Vec::new() };
+    let Ok(found) = tokio::time::timeout(route.timing.limits.facts, compared(route)).await else { return Vec::new() };
     found.inspect_err(|error| tracing::debug!(%error, "cannot compare the two sides")).unwrap_or_default()
 }
 

@@ -22,6 +22,7 @@ use crate::model::{Layout, Scope, Slice, StreamId, Unseen};
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::Store;
+use crate::timing::Timing;
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
 pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
@@ -58,6 +59,8 @@ pub struct Route {
     slice: Option<Slice>,
     /// Wraps the source to announce uploaded recordings and to convert events. Set only for an audit pipeline.
     audit: Option<Arc<audit::source::SourceWrapper>>,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl Route {
@@ -155,6 +158,7 @@ impl Route {
             refreshes: pipeline.rules.profile == Some(Profile::TestCluster),
             slice,
             audit: None,
+            timing: config.timing,
         })
     }
 
@@ -193,8 +197,8 @@ impl Route {
         let promotions = AskPromotions { sink: self.sink.ask_promotion(), source };
         let (stream, converter) = (self.stream.clone(), Arc::clone(&self.converter));
         let clock = Arc::new(RealClock::default());
-        let guard =
-            Guard::new(stream, converter, promotions, self.whole_source.clone(), sink, clock).within(self.slice);
+        let (source, timeout) = (self.whole_source.clone(), self.timing.limits.answer);
+        let guard = Guard::new(stream, converter, promotions, source, sink, clock, timeout).within(self.slice);
         Some(if self.refreshes { guard.without_heartbeats() } else { guard })
     }
 

@@ -30,8 +30,6 @@ use crate::error::{Error, Fault, Result};
 use crate::source::{Fut, Source};
 use crate::telemetry::waits::{of_stream, waiting};
 
-/// LIMIT: pause before driftless retries a side that did not answer.
-const RECONNECT_PAUSE: Duration = Duration::from_secs(5);
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
 const LOG_EVERY: u32 = 12;
@@ -42,9 +40,6 @@ pub(super) const PROMOTED: &str = "`driftless promote` has stopped this pipeline
 /// The error of a repair whose pipeline has stopped.
 pub(super) const REPAIR_STOPPED: &str =
     "cannot repair the copy: the pipeline stopped before the repair was done; try again";
-
-/// How often the process saves the time up to which the copy is complete.
-const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Opened pipelines, ready to run.
 pub struct Pipelines {
@@ -289,7 +284,7 @@ async fn run_pipeline(
         Ok(()) if *halt.borrow() && !*stop.borrow() => Err(Error::transient(PROMOTED)),
         result => result,
     };
-    route.source.leave().await;
+    route.source.leave(route.timing.limits.leave).await;
     over.send_replace(true);
     drop(serving.await);
     result.map_err(named)
@@ -303,7 +298,7 @@ async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Futur
     let note = async {
         loop {
             applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
-            tokio::time::sleep(SAVE_EVERY).await;
+            tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete, status.consistent) {
                 route.local.save_complete(complete);
@@ -380,7 +375,7 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
         tokio::select! {
             biased;
             () = stopping(&mut stop) => return Ok(None),
-            () = tokio::time::sleep(RECONNECT_PAUSE) => {}
+            () = tokio::time::sleep(route.timing.periods.retry) => {}
         }
     }
 }

@@ -165,6 +165,7 @@ impl Reader {
             },
             snapshots: pipeline.journal.snapshot_every.filter(|_| snapshots).map(|every| Snapshots { store, every }),
             now: wall_clock,
+            periods: config.timing.periods,
         };
         Ok(Relay::new(source, wanted))
     }

@@ -21,17 +21,6 @@ use crate::engine::status::State;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, Position, StreamRecord, WalkId};
 
-/// LIMIT: how long a running process may take to answer. The answer is cheap: the process has its status in memory.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// LIMIT: how long the source may take to answer. Operators repeat `status` during an outage, when a region may accept
-/// connections but never answer.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long to watch a stream's record in the destination, to learn whether its owner is alive. A live owner
-/// changes the record at least every 2.5 seconds.
-pub(super) const OWNER_WATCH: Duration = Duration::from_millis(3_000);
-/// LIMIT: replaces [`OWNER_WATCH`] in commands that are unsafe while the owner is alive, such as `promote`. It is
-/// longer, because an owner whose source does not answer may leave the stream's record unchanged for five seconds.
-pub(super) const LONG_OWNER_WATCH: Duration = Duration::from_secs(7);
 /// How often to poll the stream's record.
 const POLL: Duration = Duration::from_millis(250);
 
@@ -54,15 +43,15 @@ pub async fn status(config: &Config) -> (Views, Result<()>) {
 }
 
 /// Returns the status that the running process reports; `None` if no process answers.
-pub(super) async fn ask(local: &Local) -> Result<Option<View>> {
-    let Ok(Some(answer)) = control::ask(local, Request::Status, TIMEOUT).await else { return Ok(None) };
+pub(super) async fn ask(local: &Local, timeout: Duration) -> Result<Option<View>> {
+    let Ok(Some(answer)) = control::ask(local, Request::Status, timeout).await else { return Ok(None) };
     let other = |_| Error::corrupt("cannot ask the running process: it runs another version of driftless; restart it");
     serde_json::from_value(answer).map_err(other)
 }
 
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
-    if let Some(view) = ask(&route.local).await? {
+    if let Some(view) = ask(&route.local, route.timing.limits.status).await? {
         return route.refuse_other_sides().map(|()| view);
     }
     let (record, head) = tokio::join!(inspect(&route), head(&route));
@@ -77,7 +66,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
     }
     if let Some(record) = record
-        && is_run_elsewhere(&route, &record, OWNER_WATCH).await?
+        && is_run_elsewhere(&route, &record, route.timing.limits.owner_watch).await?
     {
         view.state = remote_state(&record, &route.scope.extent, view.consistent).to_owned();
         view.reason = format!("run by another process, {}", record.owner.0);
@@ -99,8 +88,8 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     let source = route.source.source.as_ref();
     let source =
         source.ok_or_else(|| Error::bug("cannot ask the source for its newest position: no source is open"))?;
-    let silent = |_| Error::transient(format!("no answer within {} s", HEAD_TIMEOUT.as_secs()));
-    tokio::time::timeout(HEAD_TIMEOUT, source.head()).await.map_err(silent)?
+    let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
+    tokio::time::timeout(route.timing.limits.answer, source.head()).await.map_err(silent)?
 }
 
 /// Returns whether a process runs the stream, on this machine or another.
@@ -108,13 +97,13 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
 /// # Errors
 /// When the destination does not answer.
 pub(super) async fn is_running(route: &Route) -> Result<bool> {
-    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, TIMEOUT).await
+    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, route.timing.limits.status).await
         && !matches!(answer["state"].as_str(), None | Some("standby" | "stopped"))
     {
         return Ok(true);
     }
     match inspect(route).await? {
-        Some(record) => is_run_elsewhere(route, &record, LONG_OWNER_WATCH).await,
+        Some(record) => is_run_elsewhere(route, &record, route.timing.limits.long_owner_watch()).await,
         None => Ok(false),
     }
 }

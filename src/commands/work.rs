@@ -51,6 +51,7 @@ pub(super) fn pipeline(
             starts_with_diff: configured.snapshot == Snapshot::Diff,
             replace_copy: config.replace_copy,
             takeover,
+            timing: config.timing,
         },
         source: sides.source,
         source_store: route.source.followed.clone().ok_or_else(|| missing("store of the source"))?,

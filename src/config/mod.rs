@@ -8,6 +8,7 @@ mod objects;
 mod pipeline;
 mod rules;
 mod side;
+mod timing;
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
 
 use crate::error::{Error, Result};
 use crate::model::Slice;
+use crate::timing::Timing;
 use crate::yaml::tree::{self, Value};
 use crate::yaml::{Context, Environment, Process, Section, expand};
 
@@ -45,6 +47,8 @@ pub struct Config {
     /// Whether to replace a copy even if it came from another source, or if the source is empty now. Only the command
     /// line can set this, never the file.
     pub replace_copy: bool,
+    /// The periods, and the limits for an answer. The settings of each side hold a copy.
+    pub timing: Timing,
 }
 
 impl Config {
@@ -86,7 +90,8 @@ pub fn load(path: &Path) -> Result<Config> {
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
 pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
-    let context = Context { file, environment, notes: RefCell::default() };
+    let timing = timing::read(environment)?;
+    let context = Context { file, environment, notes: RefCell::default(), timing };
     let tree = tree::parse(file, text)?;
     let top = Section::new(&context, "", &tree)?;
     let mut collector = Collector::default();
@@ -113,6 +118,7 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
         notes: context.notes.into_inner(),
         overwrite_live_cluster: false,
         replace_copy: false,
+        timing,
     };
     let names = config.names();
     if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {

@@ -32,13 +32,6 @@ use crate::sink::Writer;
 use crate::source::Fut;
 use crate::telemetry::waits::waiting;
 
-/// How often the session asks for the source's head and updates the status.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
-
-/// If requests for the source's head fail, the session goes on as long as changes arrive. It fails once no change has
-/// arrived for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-
 pub(crate) const TABLES: &str = "the source to describe its tables";
 pub(crate) const PREPARE: &str = "the destination to create its tables";
 pub(crate) const SETTLE: &str = "the destination to build keys and indexes";
@@ -107,7 +100,7 @@ impl<'a> ClaimedLanes<'a> {
         };
         let settings = &pipeline.settings;
         let scope = Scope { lanes: pipeline.lanes(record.as_ref()), ..settings.scope.clone() };
-        let signals = Signals::new(pipeline.stop.clone());
+        let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
         let pool = Pool::for_memory(settings.memory);
         let mut claimed = Vec::new();
         for lane in 0..scope.lanes {
@@ -138,7 +131,7 @@ impl<'a> ClaimedLanes<'a> {
         for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
             let (feeder, work) = inbox(2 * pool.count() + 64);
-            let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, pipeline.clock.now());
+            let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, periods, pipeline.clock.now());
             let runner = Self::runner(pipeline, number, record.epoch, lane, writer, work, &signals);
             done.push(runner.done.clone());
             running.push(pipeline.host.start(format!("lane-{number}"), runner));
@@ -154,7 +147,7 @@ impl<'a> ClaimedLanes<'a> {
             foreign,
             gauges: report::Gauges::new(settings.stream.as_str()),
             ended,
-            watch: Watch::new(pipeline.guard.clone(), Arc::clone(&pipeline.clock)),
+            watch: Watch::new(pipeline.guard.clone(), Arc::clone(&pipeline.clock), periods.guard),
             changes_before: pipeline.status.get().changes,
             next_tick: pipeline.clock.now(),
             newest: (0, pipeline.clock.now()),
@@ -190,7 +183,15 @@ impl<'a> ClaimedLanes<'a> {
             staged: Staged::default(),
             done: Progress::default(),
             signals: signals.clone(),
-            heartbeat: Heartbeat::new(sink, stream.clone(), number, epoch, Arc::clone(&clock)),
+            heartbeat: Heartbeat::new(
+                sink,
+                stream.clone(),
+                number,
+                epoch,
+                Arc::clone(&clock),
+                &pipeline.settings.timing,
+            ),
+            timing: pipeline.settings.timing,
             clock,
             published: 0,
             split: None,
@@ -263,7 +264,7 @@ impl<'a> ClaimedLanes<'a> {
             }
             return;
         }
-        self.next_tick = now + TICK;
+        self.next_tick = now + self.pipeline.settings.timing.periods.tick;
         let last = self.dispatcher.frontier().last_seq();
         if last != self.newest.0 {
             self.newest = (last, now);
@@ -277,12 +278,13 @@ impl<'a> ClaimedLanes<'a> {
 
     pub(crate) fn publish(&mut self, now: Duration) {
         let (pipeline, frontier) = (self.pipeline, self.dispatcher.frontier());
-        let lag = pipeline.status.lag().lag(now, frontier.checkpoint());
+        let limit = pipeline.settings.timing.limits.silence;
+        let lag = pipeline.status.lag().lag(now, frontier.checkpoint(), limit);
         let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
         let complete = pipeline.status.lag().age(now).map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
-        let (silence, passed) = (pipeline.status.lag().silence(now), frontier.has_passed(self.newest.0));
+        let (silence, passed) = (pipeline.status.lag().silence(now, limit), frontier.has_passed(self.newest.0));
         // An open stream does not prove that the source is reachable, because a journal opens without its source. So if
         // the source is silent, expect more changes only if this session has already received some.
         let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
@@ -308,11 +310,12 @@ impl<'a> ClaimedLanes<'a> {
         let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
         self.ended.on_head(&head);
         let now = self.pipeline.clock.now();
-        let away = self.pipeline.status.lag().silence(now);
+        let limit = self.pipeline.settings.timing.limits.silence;
+        let away = self.pipeline.status.lag().silence(now, limit);
         if !away.is_zero() {
             report::answers_again(self.pipeline.settings.stream.as_str(), "source", away);
         }
-        self.pipeline.status.lag().head(asked, now, head.clone());
+        self.pipeline.status.lag().head(asked, now, head.clone(), limit);
         self.unreached_head = Some(head.clone());
         self.pipeline.status.update(|status| {
             status.head = head;
@@ -339,7 +342,8 @@ impl<'a> ClaimedLanes<'a> {
 
     fn is_busy(&self) -> bool {
         let (last, since) = self.newest;
-        !self.dispatcher.frontier().has_passed(last) || self.pipeline.clock.now() < since + IDLE_TIMEOUT
+        !self.dispatcher.frontier().has_passed(last)
+            || self.pipeline.clock.now() < since + self.pipeline.settings.timing.periods.linger
     }
 
     pub(crate) fn set_state(&self, state: State, reason: &str) {

@@ -17,6 +17,7 @@ use crate::model::{Batch, Owner, Scope, StreamId, StreamRecord};
 use crate::sink::Sink;
 use crate::source::{AskIdentity, Source};
 use crate::store::Store;
+use crate::timing::Timing;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.
@@ -48,6 +49,8 @@ pub struct Settings {
     pub replace_copy: bool,
     /// Whether to claim the stream without waiting for its current owner.
     pub takeover: bool,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 /// Saves rows of the sink that a comparison is about to overwrite or remove.

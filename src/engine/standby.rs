@@ -9,17 +9,19 @@ use std::time::Duration;
 
 use crate::model::{Activity, Owner, StreamRecord};
 
-/// LIMIT: how long a record must not change before another process may claim the stream. This is five missed commits,
-/// or four missed heartbeats.
-pub const TAKEOVER_AFTER: Duration = Duration::from_secs(10);
-
 /// Watches the sink's record of one stream.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Standby {
     seen: Option<(Activity, Duration)>,
+    takeover_after: Duration,
 }
 
 impl Standby {
+    /// Creates a standby that may claim a stream whose record has not changed for `takeover_after`.
+    pub fn new(takeover_after: Duration) -> Self {
+        Self { seen: None, takeover_after }
+    }
+
     /// Returns whether the process `owner` may claim the stream now. If not, another process may still own the stream:
     /// ask again later. `record` is the sink's record at the time `now`. With `takeover` the process never waits.
     pub fn may_claim(&mut self, record: Option<&StreamRecord>, owner: &Owner, takeover: bool, now: Duration) -> bool {
@@ -29,7 +31,7 @@ impl Standby {
         }
         let activity = record.activity();
         match &self.seen {
-            Some((seen, since)) if *seen == activity => now.saturating_sub(*since) >= TAKEOVER_AFTER,
+            Some((seen, since)) if *seen == activity => now.saturating_sub(*since) >= self.takeover_after,
             _ => {
                 self.seen = Some((activity, now));
                 false
@@ -60,7 +62,7 @@ mod tests {
             lanes: vec![LaneRecord { epoch, number, heartbeat, ..LaneRecord::default() }],
             ..record("them", 0)
         };
-        let mut standby = Standby::default();
+        let mut standby = Standby::new(seconds(10));
         // The last record is a new claim, although the sums of its counters equal those before.
         for (at, record) in [(0, lane(1, 5, 0)), (9, lane(1, 5, 1)), (18, lane(1, 5, 2)), (27, lane(2, 5, 1))] {
             assert!(!standby.may_claim(Some(&record), &us, false, seconds(at)), "{record:?}");
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn owner_claims_at_once_and_a_standby_after_silence() {
         let (us, seconds) = (Owner("us".into()), Duration::from_secs);
-        let mut standby = Standby::default();
+        let mut standby = Standby::new(seconds(10));
         assert!(standby.may_claim(None, &us, false, seconds(0)));
         assert!(standby.may_claim(Some(&record("us", 1)), &us, false, seconds(0)));
         assert!(standby.may_claim(Some(&record("them", 1)), &us, true, seconds(0)));

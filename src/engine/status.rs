@@ -181,6 +181,8 @@ impl Shared {
 }
 
 /// Computes the lag from the source's heads and the frontier. Pure: the caller passes the time.
+///
+/// In its methods, `limit` is how long the source may take to report its head before it counts as silent.
 #[derive(Debug, Default)]
 pub struct Lag {
     /// The heads that the frontier did not cover at the last check, the oldest first.
@@ -204,15 +206,11 @@ struct Head {
 /// full list drops every other head, but never the oldest.
 const HEADS_MAX: usize = 4096;
 
-/// LIMIT: how long the source may take to report its head before it counts as silent. DynamoDB needs some seconds. A
-/// longer silence counts as lag, so that operators notice it.
-const SILENT: Duration = Duration::from_secs(10);
-
 impl Lag {
     /// Records a new head, which was requested at `asked` and arrived at `now`.
-    pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint) {
+    pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
         // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
-        let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > SILENT);
+        let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > limit);
         if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
             last.asked = asked;
             return;
@@ -229,14 +227,14 @@ impl Lag {
 
     /// Returns the lag: the time since the source first reported a head that `frontier` has not reached. If the source
     /// has been silent for longer, returns that duration.
-    pub fn lag(&mut self, now: Duration, frontier: &Checkpoint) -> Duration {
+    pub fn lag(&mut self, now: Duration, frontier: &Checkpoint, limit: Duration) -> Duration {
         // A frontier that covers a head has also passed all earlier ones. Do not check those: they may name partitions
         // that the frontier has forgotten.
         if let Some(newest) = self.open.iter().rposition(|head| frontier.covers(&head.checkpoint)) {
             self.covered = self.open.drain(..=newest).next_back().map(|head| head.asked);
         }
         let waits = self.open.front().map_or(Duration::ZERO, |head| now.saturating_sub(head.since));
-        waits.max(self.silence(now))
+        waits.max(self.silence(now, limit))
     }
 
     /// Returns how long ago the engine requested the newest head that the frontier has reached. The sink has everything
@@ -246,9 +244,9 @@ impl Lag {
     }
 
     /// Returns for how long the source has not answered, or zero while it answers.
-    pub fn silence(&self, now: Duration) -> Duration {
+    pub fn silence(&self, now: Duration, limit: Duration) -> Duration {
         let since = self.asked.map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
-        if since > SILENT { since } else { Duration::ZERO }
+        if since > limit { since } else { Duration::ZERO }
     }
 }
 
@@ -257,17 +255,19 @@ mod tests {
     use super::*;
     use crate::model::{PartitionId, Position};
 
+    const LIMIT: Duration = Duration::from_secs(10);
+
     #[test]
     fn lag_is_the_age_of_the_oldest_uncovered_head() {
         let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
         let seconds = Duration::from_secs;
         let mut lag = Lag::default();
-        lag.head(seconds(1), seconds(1), at(1));
-        lag.head(seconds(2), seconds(2), at(2));
-        assert_eq!(lag.lag(seconds(4), &at(0)), seconds(3));
-        assert_eq!(lag.lag(seconds(4), &at(1)), seconds(2));
+        lag.head(seconds(1), seconds(1), at(1), LIMIT);
+        lag.head(seconds(2), seconds(2), at(2), LIMIT);
+        assert_eq!(lag.lag(seconds(4), &at(0), LIMIT), seconds(3));
+        assert_eq!(lag.lag(seconds(4), &at(1), LIMIT), seconds(2));
         assert_eq!(lag.age(seconds(4)), Some(seconds(3)));
-        assert_eq!(lag.lag(seconds(4), &at(2)), seconds(0));
+        assert_eq!(lag.lag(seconds(4), &at(2), LIMIT), seconds(0));
         assert_eq!(lag.age(seconds(4)), Some(seconds(2)));
     }
 
@@ -276,13 +276,13 @@ mod tests {
         let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
         let seconds = Duration::from_secs;
         let mut lag = Lag::default();
-        assert_eq!(lag.lag(seconds(100), &at(0)), seconds(0), "no head was requested yet");
-        lag.head(seconds(1), seconds(3), at(1));
-        assert_eq!(lag.lag(seconds(9), &at(1)), seconds(0), "the answer may take a while");
-        assert_eq!(lag.lag(seconds(3601), &at(1)), seconds(3600));
+        assert_eq!(lag.lag(seconds(100), &at(0), LIMIT), seconds(0), "no head was requested yet");
+        lag.head(seconds(1), seconds(3), at(1), LIMIT);
+        assert_eq!(lag.lag(seconds(9), &at(1), LIMIT), seconds(0), "the answer may take a while");
+        assert_eq!(lag.lag(seconds(3601), &at(1), LIMIT), seconds(3600));
         // The source answers again. Its head may contain an hour of changes.
-        lag.head(seconds(3601), seconds(3602), at(9));
-        assert_eq!(lag.lag(seconds(3602), &at(1)), seconds(3601));
-        assert_eq!(lag.lag(seconds(3603), &at(9)), seconds(0));
+        lag.head(seconds(3601), seconds(3602), at(9), LIMIT);
+        assert_eq!(lag.lag(seconds(3602), &at(1), LIMIT), seconds(3601));
+        assert_eq!(lag.lag(seconds(3603), &at(9), LIMIT), seconds(0));
     }
 }

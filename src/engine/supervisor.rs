@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
-use crate::engine::claimed_lanes::TICK;
 use crate::engine::phase::copy_once::Copied;
 use crate::engine::pipeline::{Pipeline, RepairRequest};
 use crate::engine::preflight;
@@ -20,10 +19,6 @@ use crate::telemetry::waits::{of_stream, waiting};
 
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
 const COPY_TRIES: u32 = 15;
-
-/// LIMIT: how long the check for a name clash waits for the source's identity. After this time, the process skips the
-/// check and becomes a standby.
-const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Pipeline {
     /// Runs the pipeline until it is told to stop (`Ok`) or an error stops it (`Err`). `repairs` delivers requests to
@@ -74,7 +69,7 @@ impl Pipeline {
                 Err(error) => error,
             };
             failures += 1;
-            match retry::of_attempt(error.fault(), failures, false) {
+            match retry::of_attempt(error.fault(), failures, false, self.settings.timing.periods.retry) {
                 // `clone` does not follow the source, so it never resyncs.
                 Reaction::Stop | Reaction::Resync => return Err(error),
                 Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => return Err(error),
@@ -92,8 +87,8 @@ impl Pipeline {
     async fn track_silence(&self) -> std::convert::Infallible {
         let gauges = report::Gauges::new(self.settings.stream.as_str());
         loop {
-            self.clock.sleep(TICK).await;
-            let silence = self.status.lag().silence(self.clock.now());
+            self.clock.sleep(self.settings.timing.periods.tick).await;
+            let silence = self.status.lag().silence(self.clock.now(), self.settings.timing.limits.silence);
             if silence.is_zero() {
                 continue;
             }
@@ -139,12 +134,12 @@ impl Pipeline {
             failures = if made_progress { 0 } else { failures + 1 };
             // A stream whose frontier has no position of the source has never followed the source.
             let has_worked = !self.status.get().frontier.tail().is_empty();
-            let reaction = retry::of_attempt(error.fault(), failures, has_worked);
+            let reaction = retry::of_attempt(error.fault(), failures, has_worked, self.settings.timing.periods.retry);
             let pause = match reaction {
                 Reaction::Stop => return Err(error),
                 // Not a gap yet: another process may have continued the stream. The next session checks that after its
                 // claim. Pause first, because the source may lose each new position right away.
-                Reaction::Resync => retry::pause(failures),
+                Reaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
                 Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
             };
             report::attempt_ended(stream, &error, failures, pause);
@@ -158,7 +153,7 @@ impl Pipeline {
 
     /// Waits until this process may claim the stream. Returns the stream's record.
     async fn wait_until_claimable(&self) -> Result<Option<StreamRecord>> {
-        let mut standby = Standby::default();
+        let mut standby = Standby::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
             let record = self.sink.inspect(&self.settings.stream);
@@ -183,7 +178,7 @@ impl Pipeline {
             }
             // Publish the copy's checkpoint, because an operator may ask a standby for it.
             self.status.update(|status| status.frontier = record.map(|record| record.frontier()).unwrap_or_default());
-            self.pause(Duration::from_secs(1)).await?;
+            self.pause(self.settings.timing.periods.tick).await?;
         }
     }
 
@@ -194,7 +189,7 @@ impl Pipeline {
         let refused = tokio::select! {
             biased;
             refused = preflight::refuse_other_source(self, record) => refused.map(drop),
-            () = self.clock.sleep(IDENTITY_TIMEOUT) => Ok(()),
+            () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
         };
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
     }

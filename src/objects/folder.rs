@@ -27,8 +27,6 @@ use crate::source::Fut;
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
 /// page.
 const PAGE: usize = 20_000;
-/// How long a file must be unchanged before it counts as finished. Teleport writes files under their final names.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// LIMIT: age after which an unfinished file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
@@ -38,12 +36,14 @@ pub struct Folder {
     /// The folder's path.
     pub root: PathBuf,
     layout: Layout,
+    /// How long a file must be unchanged before it counts as finished.
+    settle: Duration,
 }
 
 impl Folder {
     /// Returns the folder at `root`, which need not exist.
-    pub fn new(root: &Path, layout: Layout) -> Self {
-        Self { root: root.to_owned(), layout }
+    pub fn new(root: &Path, layout: Layout, settle: Duration) -> Self {
+        Self { root: root.to_owned(), layout, settle }
     }
 
     /// Calls `work` with the path of `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
@@ -204,10 +204,11 @@ impl Objects for Folder {
 
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
         let listed = object.tag.clone();
+        let settle = self.settle;
         self.blocking("read", &object.name, move |_, path| {
             let file = no_follow().open(path).map_err(|error| gone(error, "the file is gone"))?;
-            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < SETTLE_TIME) {
-                std::thread::sleep(SETTLE_TIME - age);
+            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < settle) {
+                std::thread::sleep(settle - age);
             }
             let bytes = read_range(&file, range)?;
             if tag(&file.metadata()?) != listed {
@@ -290,7 +291,7 @@ mod tests {
             File::create(dir.path().join(name)).unwrap();
         }
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
-        let folder = Folder::new(dir.path(), Layout::Raw);
+        let folder = Folder::new(dir.path(), Layout::Raw, Duration::ZERO);
         let mut listed: Vec<Object> = folder.list("", "").try_collect().await.unwrap();
         assert!(listed.pop().is_some_and(|link| link.name == "link" && link.is_unreadable));
         names.sort();

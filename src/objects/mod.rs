@@ -32,7 +32,9 @@ use crate::error::Result;
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
     match &settings.location {
-        Location::Folder(path) => Ok(Arc::new(folder::Folder::new(path, settings.layout))),
+        Location::Folder(path) => {
+            Ok(Arc::new(folder::Folder::new(path, settings.layout, settings.timing.periods.settle)))
+        }
         #[cfg(feature = "buckets")]
         _ => Ok(Arc::new(bucket::Bucket::new(settings))),
         #[cfg(not(feature = "buckets"))]

@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 use crate::error::Result;
 use crate::model::is_loopback;
 use crate::objects::layout::{Layout, is_portable};
+use crate::timing::Timing;
 use crate::yaml::{Secret, Section, tree};
 
 /// The `type` of a side that holds objects.
@@ -44,6 +45,8 @@ pub struct Settings {
     pub prefix: String,
     /// The URI, as the configuration has it. It holds no secret.
     pub uri: String,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 /// A bucket or a folder.
@@ -119,6 +122,7 @@ impl Settings {
         let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
         let mut settings =
             Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
+        settings.timing = keys.context.timing;
         let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
         let names = options.split(['&', '#']).map(|pair| tree::shown(pair.split('=').next().unwrap_or_default()));
         for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
@@ -163,7 +167,7 @@ impl Settings {
             prefix if is_portable(prefix) => format!("{prefix}/"),
             _ => return Err("has a path with `//`, `.` or `..` in it; remove these parts".to_owned()),
         };
-        Ok(Self { layout, location, prefix, uri: uri.to_owned() })
+        Ok(Self { layout, location, prefix, uri: uri.to_owned(), timing: Timing::default() })
     }
 
     /// Returns whether a listing of one side would include the objects of the other.

@@ -6,7 +6,7 @@ pub(crate) mod secret;
 #[cfg_attr(not(feature = "dynamodb"), allow(dead_code, reason = "only the DynamoDB backend calls `rate`"))]
 pub(crate) mod section;
 pub(crate) mod tree;
-mod units;
+pub(crate) mod units;
 pub(crate) mod write;
 
 pub use expand::{Environment, Process};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::model::Layout;
+use crate::timing::Timing;
 use crate::yaml::expand::{self, Environment};
 use crate::yaml::secret::Secret;
 use crate::yaml::tree::{Key, Node, Value, shown};
@@ -22,6 +23,8 @@ pub(crate) struct Context<'a> {
     pub(crate) environment: &'a dyn Environment,
     /// Notes for the user that are not errors.
     pub(crate) notes: RefCell<Vec<String>>,
+    /// The timing of the process, which becomes part of the settings of each side.
+    pub(crate) timing: Timing,
 }
 
 impl Context<'_> {

@@ -12,6 +12,7 @@ use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::simulated::Simulated;
 use crate::support::teleport::{PgDb, SqliteDb, items};
+use crate::support::timing::timing;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -89,10 +90,13 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     way.set(weather);
     if restarted {
         running.kill();
+        if weather == Weather::Silent {
+            site.timing("answer=2s,facts=2s,login=5s,connect=3s,request=5s,leave=1s");
+        }
         running = site.start("run", &[]);
     } else {
         // Long enough for the program to notice that the source does not answer. That must end nothing.
-        std::thread::sleep(Duration::from_secs(4));
+        std::thread::sleep(4 * timing().periods.tick + timing().periods.linger);
     }
     drop(lock);
     let arrived = || sink.query("select count(*) from kv where key like '/late/%'") == late.to_string();

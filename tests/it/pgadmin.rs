@@ -11,6 +11,7 @@ use driftless::source::Source as _;
 use tokio_postgres::Client;
 
 use crate::support::pg;
+use crate::support::timing::pg_options;
 use crate::support::until::until;
 
 /// A database with one table, and the options of a stream that reads it.
@@ -23,7 +24,7 @@ struct Fixture {
 impl Fixture {
     fn new(hint: &str) -> Self {
         let database = pg::primary().database(hint);
-        let options = Options::new(database.clone(), pg::primary().url(&database));
+        let options = pg_options(database.clone(), pg::primary().url(&database));
         let endpoint = Endpoint::new(&options).unwrap();
         let this = Self { database, options, endpoint };
         this.psql("create table a (id int primary key, v text); insert into a values (1, 'x')");
@@ -127,7 +128,7 @@ async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
     let server = pg::Pg::start("quiet", &["autovacuum=off"]);
     let database = server.database("quiet");
     server.psql(&database, "create table a (id int primary key, v text)");
-    let options = Options::new(database.clone(), server.url(&database));
+    let options = pg_options(database.clone(), server.url(&database));
     let source = PostgresSource::new(&options).unwrap();
     let head = async || {
         let head = source.head().await.unwrap();
@@ -187,7 +188,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
     f.pin().await.unwrap();
     // First a reader with another application name, then one with ours.
     for (stream, fault) in [("another", Fault::Refused), (f.options.stream.as_str(), Fault::Transient)] {
-        let options = Options::new(stream, f.options.conn_string.clone());
+        let options = pg_options(stream, f.options.conn_string.clone());
         let mut reader = Endpoint::new(&options).unwrap().replication().await.unwrap();
         start(&mut reader, &f.options).await;
         let error = f.pin().await.unwrap_err();
@@ -235,7 +236,7 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
     let server = pg::Pg::start("small-wal", &["max_slot_wal_keep_size=1MB", "min_wal_size=32MB", "max_wal_size=32MB"]);
-    let options = Options::new("small", server.url("postgres"));
+    let options = pg_options("small", server.url("postgres"));
     let endpoint = Endpoint::new(&options).unwrap();
     server.psql("postgres", "create table a (id int primary key, v text)");
     let first = pin::pin(&endpoint, &options, &names(&["a"]), false).await.unwrap();
@@ -302,7 +303,7 @@ async fn printed_statements_create_what_driftless_may_not() {
     f.psql(&format!("create role {role} login replication password 'planted-weak'; grant select on a to {role}"));
     let conn_string =
         format!("host=127.0.0.1 port={} dbname={} user={role} password=planted-weak", pg::primary().port, f.database);
-    let weak = Options::new(f.options.stream.clone(), conn_string);
+    let weak = pg_options(f.options.stream.clone(), conn_string);
     let endpoint = Endpoint::new(&weak).unwrap();
     let error = pin::pin(&endpoint, &weak, &tables, false).await.unwrap_err().to_string();
     let statement = error.split("run as the owner of the tables: ").nth(1).expect(&error);
@@ -318,7 +319,7 @@ async fn printed_statements_create_what_driftless_may_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_failover_only_positions_before_the_fork_are_valid() {
     let server = pg::Pg::start("failover", &[]);
-    let options = Options::new("failover", server.url("postgres"));
+    let options = pg_options("failover", server.url("postgres"));
     let f = Fixture { database: "postgres".into(), endpoint: Endpoint::new(&options).unwrap(), options };
     server.psql("postgres", "create table a (id int primary key, v text)");
     let before = f.pin().await.unwrap();

@@ -10,6 +10,7 @@ use driftless::source::Source;
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
+use crate::support::timing::pg_options;
 
 fn errors(findings: &[Finding]) -> Vec<&Finding> {
     for finding in findings {
@@ -26,7 +27,7 @@ fn has(findings: &[Finding], level: Level, words: &str) -> bool {
 fn raw(database: &str, user: &str, password: &str) -> Options {
     let port = pg::primary().port;
     let conn_string = format!("host=127.0.0.1 port={port} dbname={database} user={user} password={password}");
-    Options { layout: Layout::Raw, tables: vec!["public.*".into()], ..Options::new(database, conn_string) }
+    Options { layout: Layout::Raw, tables: vec!["public.*".into()], ..pg_options(database, conn_string) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,12 +177,12 @@ async fn a_server_log_that_would_show_rows_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_server_is_a_single_error() {
-    let options = Options::new("s", "host=127.0.0.1 port=1 user=u password=planted-1 dbname=d connect_timeout=2");
+    let options = pg_options("s", "host=127.0.0.1 port=1 user=u password=planted-1 dbname=d connect_timeout=2");
     for findings in [check::source(&options).await, check::destination(&options).await] {
         assert_eq!(errors(&findings).len(), 1, "{findings:?}");
         assert!(has(&findings, Level::Error, "127.0.0.1:1"), "{findings:?}");
     }
-    let broken = Options::new("s", "host=h pasword=planted-2");
+    let broken = pg_options("s", "host=h pasword=planted-2");
     let findings = check::source(&broken).await;
     assert!(has(&findings, Level::Error, "`pasword`"), "{findings:?}");
     errors(&findings);

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use driftless::backends::postgres::catalog::{Need, Scope};
 use driftless::backends::postgres::store::PgStore;
-use driftless::backends::postgres::{Endpoint, Options, PgSink, PostgresSource};
+use driftless::backends::postgres::{Endpoint, PgSink, PostgresSource};
 
 use crate::conformance::{Rig, Write};
 use crate::support::pg::{self, Pg};
+use crate::support::timing::pg_options;
 
 const TELEPORT: &str = "
 create table kv (key bytea not null, value bytea not null, expires timestamptz, revision uuid not null,
@@ -53,7 +54,7 @@ async fn rig() -> Rig {
     source.psql(&from, TELEPORT);
     let state = tempfile::tempdir().unwrap();
     let options = |server: &Pg, database: &str| {
-        let mut options = Options::new(&from, server.url(database));
+        let mut options = pg_options(&from, server.url(database));
         options.state_dir = state.path().to_owned();
         options
     };

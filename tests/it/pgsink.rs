@@ -22,12 +22,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::support::pg::{self, Pg};
+use crate::support::timing::pg_options;
 use crate::support::until::until;
 
 const STREAM: &str = "s";
 
 fn options(server: &Pg, database: &str, layout: Layout) -> Options {
-    let mut options = Options::new(STREAM, server.url(database));
+    let mut options = pg_options(STREAM, server.url(database));
     options.layout = layout;
     options
 }
@@ -260,7 +261,7 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
     server.psql(&database, "create table other (id int primary key, v text)");
     let other = text_table(server, &database, "other");
     let through = server.url(&database).replace(&server.port.to_string(), &in_pieces(server).await.to_string());
-    let mut options = Options::new(STREAM, through);
+    let mut options = pg_options(STREAM, through);
     options.layout = Layout::Raw;
     let (_, mut writer) = claimed(&PgSink::new(&options).unwrap(), None).await;
     let row = [Some("1"), Some("a")];
@@ -509,7 +510,7 @@ fn sink_of(server: &Pg, database: &str, role: &str, maker: bool) -> (PgSink, Opt
         server.psql(database, &format!("grant create on database {database} to {role}; alter table t owner to {role}"));
     }
     let url = server.url(database).replace(&format!("postgres:{}", pg::PASSWORD), &format!("{role}:planted-role"));
-    let mut options = Options::new(STREAM, url);
+    let mut options = pg_options(STREAM, url);
     options.layout = Layout::Raw;
     (PgSink::new(&options).unwrap(), options)
 }

@@ -5,11 +5,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless::backends::postgres::Endpoint;
 use driftless::backends::postgres::catalog::{self, Need, Pattern, Scope};
 use driftless::backends::postgres::rowcodec;
 use driftless::backends::postgres::shape::{Identity, Shape};
 use driftless::backends::postgres::store::PgStore;
-use driftless::backends::postgres::{Endpoint, Options};
 use driftless::backends::postgres::{ddl, kvrow};
 use driftless::error::Fault;
 use driftless::model::{Batch, Op, PartitionId, Position, Steps};
@@ -17,6 +17,7 @@ use driftless::store::{Range, Store};
 use tokio_postgres::Client;
 
 use crate::support::pg::{self, Pg};
+use crate::support::timing::pg_options;
 
 async fn connect(server: &Pg, database: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
@@ -359,7 +360,7 @@ async fn sequences_are_read_as_far_as_the_role_may() {
 }
 
 fn endpoint(server: &Pg, database: &str) -> Endpoint {
-    Endpoint::new(&Options::new("pgstore", server.url(database))).unwrap()
+    Endpoint::new(&pg_options("pgstore", server.url(database))).unwrap()
 }
 
 fn raw_source(server: &Pg, database: &str, patterns: &[&str]) -> PgStore {

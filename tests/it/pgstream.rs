@@ -13,6 +13,7 @@ use driftless::pool::Pool;
 use driftless::source::{Source, Tail};
 
 use crate::support::pg::{self, Pg};
+use crate::support::timing::pg_options;
 
 /// The longest wait for anything that must arrive.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -55,7 +56,7 @@ impl Stream {
         let database = server.database(hint);
         server.psql(&database, schema);
         let state = tempfile::tempdir().unwrap();
-        let mut options = Options::new(&database, server.url(&database));
+        let mut options = pg_options(&database, server.url(&database));
         options.layout = Layout::Raw;
         options.tables = vec!["public.*".into()];
         options.state_dir = state.path().to_owned();

@@ -12,6 +12,7 @@ use driftless::source::{Source, Tail};
 
 use crate::support::pg::{self, Pg};
 use crate::support::scale::figure;
+use crate::support::timing::{pg_options, timing};
 
 const LIMIT: u64 = 16 << 20;
 /// Longer than the watchdog's interval plus the time to end the stream.
@@ -34,7 +35,7 @@ impl Watched {
         let database = server.database(name);
         server.psql(&database, "create table t (id bigserial primary key, v text not null)");
         let state = tempfile::tempdir().unwrap();
-        let mut options = Options::new(&database, server.url(&database));
+        let mut options = pg_options(&database, server.url(&database));
         options.layout = Layout::Raw;
         options.tables = vec!["public.*".into()];
         options.state_dir = state.path().to_owned();
@@ -146,7 +147,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     ));
     let state = tempfile::tempdir().unwrap();
     let url = server.url(&database).replace("//postgres:", &format!("//{role}:"));
-    let mut options = Options::new(&database, url);
+    let mut options = pg_options(&database, url);
     options.layout = Layout::Raw;
     options.tables = vec!["public.*".into()];
     options.state_dir = state.path().to_owned();
@@ -195,10 +196,10 @@ async fn a_reader_that_releases_keeps_its_slot() {
     let begun = Instant::now();
     let mut rounds = 0;
     // Writes 64 MiB, during at least three checks of the watchdog.
-    while rounds < 32 || begun.elapsed() < Duration::from_secs(25) {
+    while rounds < 32 || begun.elapsed() < timing().periods.slot * 5 / 2 {
         site.write(2);
         rounds += 1;
-        tokio::time::sleep_until((begun + Duration::from_millis(750) * rounds).into()).await;
+        tokio::time::sleep_until((begun + timing().periods.slot * 3 / 40 * rounds).into()).await;
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Ok(batch) = tokio::time::timeout(Duration::from_millis(50), tail.next()).await {
@@ -267,7 +268,7 @@ async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
     let begun = Instant::now();
     loop {
         let enough = site.retained() > LIMIT + (1 << 20);
-        if enough && begun.elapsed() > Duration::from_secs(25) {
+        if enough && begun.elapsed() > timing().periods.slot * 5 / 2 {
             break;
         }
         if !enough && unread() < 1 << 20 {

@@ -263,6 +263,7 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let site = Site::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
     capture_one_change(&site, |item| source.put(item));
     way.set(Weather::Silent);
+    site.timing("answer=2s,lost_source=1s,leave=1s");
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
     assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))), "{}", site.log());
     assert!(done["seconds"].as_f64().unwrap() < 30.0, "{}", site.log());

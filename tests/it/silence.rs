@@ -13,6 +13,8 @@ use crate::support::program::{Running, Site};
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(120);
+/// The limit after which a source counts as silent, in seconds, in the tests of that limit.
+const SILENCE: f64 = 3.0;
 
 /// A copy that has caught up, with a proxy in front of its source.
 struct Case {
@@ -25,13 +27,13 @@ struct Case {
 }
 
 impl Case {
-    fn begin(hint: &str, more: &str) -> Self {
-        let case = Self::start(hint, more, Weather::Fair);
+    fn begin(hint: &str, timing: &str) -> Self {
+        let case = Self::start(hint, timing, Weather::Fair);
         case.site.until_caught_up(PATIENCE);
         case
     }
 
-    fn start(hint: &str, more: &str, weather: Weather) -> Self {
+    fn start(hint: &str, timing: &str, weather: Weather) -> Self {
         let source = PgDb::create(pg::primary(), hint, &items(50));
         let way = Proxy::to(pg::primary().port);
         way.set(weather);
@@ -39,23 +41,30 @@ impl Case {
         let sink = SqliteDb::at(folder.path().join("dst"));
         let name = format!("{hint}-{}", std::process::id());
         let src = source.yaml_by(way.port);
-        let site = Site::new(hint, &format!("name: {name}\nsrc: {src}\ndst: {}\n{more}", sink.yaml()));
+        let site = Site::new(hint, &format!("name: {name}\nsrc: {src}\ndst: {}\n", sink.yaml()));
+        site.timing(timing);
         let running = site.start("run", &[]);
         Self { source, way, sink, site, running, _folder: folder }
     }
 }
 
+/// For how long a status's reason says that the source has not answered.
+fn silent_seconds(reason: &str) -> Option<f64> {
+    reason.strip_prefix("the source has not answered for ")?.split_once(" s")?.0.parse().ok()
+}
+
 #[test]
 fn status_reports_an_unreachable_source_with_the_copys_state() {
-    let Case { source, way, sink, site, running, _folder } = Case::begin("silence", "");
+    let Case { source, way, sink, site, running, _folder } = Case::begin("silence", &format!("silence={SILENCE}s"));
 
     way.set(Weather::Cut);
     let begun = Instant::now();
-    let away = site.until("the status reports a lag", PATIENCE, |status| status["lag_seconds"].as_f64() > Some(10.0));
+    let away =
+        site.until("the status reports a lag", PATIENCE, |status| status["lag_seconds"].as_f64() > Some(SILENCE));
     // The sink still has a state that the source once had. It is unknown what the sink lacks.
     assert_eq!((&away["consistent"], &away["was_consistent"]), (&false.into(), &true.into()), "{away}");
     let why = away["reason"].as_str().unwrap();
-    assert!(why.starts_with("the source has not answered for 1"), "{why}");
+    assert!(silent_seconds(why) >= Some(SILENCE), "{why}");
     assert!(why.contains(" s; everything that was received is in the copy"), "{why}");
     let table = site.run("status", &[]).stdout;
     assert!(table.lines().any(|line| line.contains(" following ") && line.contains(" was ")), "{table}");
@@ -77,12 +86,13 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new("unmounted", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    site.timing(&format!("silence={SILENCE}s"));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
     let lag = |status: &Value| status["lag_seconds"].as_f64().unwrap();
-    let first = site.until("the status reports a lag", PATIENCE, |status| lag(status) > 12.0);
-    assert!(first["reason"].as_str().unwrap().starts_with("the source has not answered for 1"), "{first}");
+    let first = site.until("the status reports a lag", PATIENCE, |status| lag(status) > SILENCE + 2.0);
+    assert!(silent_seconds(first["reason"].as_str().unwrap()) >= Some(SILENCE), "{first}");
     let assert_away = |status: &Value| {
         let shown = json!([status["state"], status["consistent"], status["was_consistent"]]);
         assert_eq!(shown, json!(["following", false, true]), "{status}");
@@ -161,9 +171,10 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
 
     // An operator asks again and again, and a lost region may still accept connections.
     way.set(Weather::Silent);
+    site.timing("answer=1s");
     let begun = Instant::now();
     let reason = site.status()["reason"].to_string();
-    assert!(reason.contains("the source did not answer: no answer within 5 s"), "{reason}");
+    assert!(reason.contains("the source did not answer: no answer within 1 s"), "{reason}");
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
 }
 
@@ -176,6 +187,7 @@ fn a_stop_while_the_destination_is_down_loses_nothing() {
     let way = Proxy::to(pg::secondary().port);
     let dst = sink.yaml_by(way.port);
     let site = Site::new("away", &format!("src: {}\ndst: {dst}\n", source.yaml()));
+    site.timing("stop_grace=1s");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     way.set(Weather::Cut);

@@ -14,6 +14,7 @@ use driftless::engine::status::{Shared, State, Status};
 use driftless::error::{Fault, Result as Outcome};
 use driftless::model::{Checkpoint, Owner, Scope, StreamId};
 use driftless::sink::Limits;
+use driftless::timing::Timing;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::faults::Swarm;
@@ -376,6 +377,7 @@ impl Run {
                 starts_with_diff: false,
                 replace_copy: false,
                 takeover,
+                timing: Timing::default(),
             },
             source: Arc::new(self.world.clone()),
             source_store: Arc::from(self.world.store()),

@@ -71,6 +71,8 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         "lib" => vec![],
         _ => vec![],
     };
+    // The timing is a plain value that imports nothing, so every module may use it.
+    allowed.push("timing");
     allowed.sort_unstable();
     let mut allowed: Vec<String> = allowed.into_iter().map(str::to_owned).collect();
     if first == "backends" && module.len() > 1 {

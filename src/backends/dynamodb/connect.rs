@@ -24,12 +24,10 @@ use super::rate_limit::RateLimit;
 use crate::aws::{Account, endpoint, find, parts};
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
+use crate::timing::Limits;
 
-/// LIMIT: how long a request may take. The service usually answers within about ten milliseconds, and sends a page of 1
-/// MB within a few hundred.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// LIMIT: how long it may take to connect. Connecting needs only a round trip or two.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// LIMIT: how many times to send a request that is safe to repeat, before the caller gets the error. If the service
 /// answers each time, that takes about three seconds.
 const TRIES: u32 = 8;
@@ -166,7 +164,7 @@ impl Access {
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
                 .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
-                .timeout_config(timeouts());
+                .timeout_config(timeouts(&self.0.options.timing.limits));
             config.set_endpoint_url(endpoint(found, &account(options), options.endpoint.as_ref(), "DynamoDB")?);
             Ok(Client::from_conf(config.build()))
         };
@@ -180,7 +178,7 @@ impl Access {
             let mut config = aws_sdk_dynamodbstreams::config::Builder::from(found)
                 .interceptor(self.0.stream_address.clone())
                 .retry_config(RetryConfig::disabled())
-                .timeout_config(timeouts());
+                .timeout_config(timeouts(&self.0.options.timing.limits));
             let of_table = options.endpoint.as_ref().filter(|url| has_streams(url));
             let named = options.streams_endpoint.as_ref().or(of_table);
             let address = endpoint(found, &account(options), named, "DynamoDB Streams")?;
@@ -236,7 +234,7 @@ impl Access {
     }
 
     /// Whether to stop retrying a failed request because the service seems to be down. True if the service was already
-    /// unavailable when the request was sent (`asked`), and the request took at least [`CONNECT_TIMEOUT`] to fail. So a
+    /// unavailable when the request was sent (`asked`), and the request took at least [`GIVE_UP_AFTER`] to fail. So a
     /// process that restarts while the source is down can apply its journal without waiting for many timeouts.
     pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
         let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
@@ -245,7 +243,7 @@ impl Access {
             return false;
         }
         let now = Instant::now();
-        now >= asked + CONNECT_TIMEOUT && asked >= *unavailable_since.get_or_insert(now)
+        now >= asked + GIVE_UP_AFTER && asked >= *unavailable_since.get_or_insert(now)
     }
 }
 
@@ -289,8 +287,8 @@ fn has_streams(url: &str) -> bool {
     !is_of_aws || host.split('.').any(|label| label.starts_with("streams"))
 }
 
-fn timeouts() -> TimeoutConfig {
-    TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).operation_attempt_timeout(REQUEST_TIMEOUT).build()
+fn timeouts(limits: &Limits) -> TimeoutConfig {
+    TimeoutConfig::builder().connect_timeout(limits.connect).operation_attempt_timeout(limits.request).build()
 }
 
 #[cfg(test)]

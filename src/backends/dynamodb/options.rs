@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::model::Layout;
+use crate::timing::Timing;
 
 /// The side of a pipeline that the table is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +97,8 @@ pub struct Options {
     pub capacity: Capacity,
     /// Whether a new table gets continuous backups, with which it can be restored to any moment.
     pub recoverable: bool,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl Options {
@@ -123,6 +126,7 @@ impl Options {
             manage_stream: false,
             capacity: Capacity::default(),
             recoverable: false,
+            timing: Timing::default(),
         }
     }
 

@@ -23,6 +23,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
     let mut options = Options::new("", Role::Source, &table_name(&keys)?);
+    options.timing = keys.context.timing;
     (options.layout, options.is_audit) = keys.layout_or_audit()?;
     if options.is_audit {
         // Like Teleport, treat 0s as no limit.

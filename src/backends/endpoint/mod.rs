@@ -47,9 +47,6 @@ pub struct Endpoint {
     pub(crate) extension: Arc<dyn Extension>,
 }
 
-/// LIMIT: how long a stopping process may clean up at its source.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The message and the advice for two sides that are replicas of each other, see [`Endpoint::mirrors`].
 pub const MIRRORED: (&str, &str) = (
     "`src` and `dst` are replicas of one global table, so AWS would copy every write to `dst` back into `src`",
@@ -306,8 +303,8 @@ impl Endpoint {
     /// Cleans up at the source before the process stops. For example, if a PostgreSQL table has lost its key, removes
     /// the table from the publication: PostgreSQL refuses to update a published table without a key. Gives up if the
     /// source does not answer within two seconds.
-    pub async fn leave(&self) {
-        if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.extension.leave()).await {
+    pub async fn leave(&self, timeout: Duration) {
+        if let Ok(Err(error)) = tokio::time::timeout(timeout, self.extension.leave()).await {
             tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");
         }
     }

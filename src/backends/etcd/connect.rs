@@ -28,9 +28,6 @@ use crate::error::{Error, Result};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub const MAX_ANSWER: usize = 32 << 20;
-/// LIMIT: how long to wait for an answer. A cluster that has a leader answers within milliseconds; an election takes a
-/// second or two.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// If all reachable peers belong to a different cluster for this long, driftless assumes that the original cluster was
 /// replaced. Until then, the original may just be down.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
@@ -270,7 +267,7 @@ impl Cluster {
         loop {
             left -= 1;
             let live = self.live().await?;
-            let answer = timeout(REQUEST_TIMEOUT, request(live.clone())).await;
+            let answer = timeout(self.options().timing.limits.request, request(live.clone())).await;
             match self.triage(attempt, &live, answer) {
                 Err(_) if left > 0 => {}
                 checked => return checked,
@@ -285,7 +282,7 @@ impl Cluster {
         F: Future<Output = Reply<T>>,
     {
         let live = self.live().await?;
-        let answer = timeout(REQUEST_TIMEOUT, request(live.clone())).await;
+        let answer = timeout(self.options().timing.limits.request, request(live.clone())).await;
         self.triage(attempt, &live, answer)
     }
 
@@ -304,7 +301,7 @@ impl Cluster {
                 }
                 _ => return Ok(Err(error)),
             },
-            Err(_) => timed_out(&live.at(attempt), REQUEST_TIMEOUT),
+            Err(_) => timed_out(&live.at(attempt), self.options().timing.limits.request),
         };
         self.forget(live);
         Err(failed)
@@ -332,7 +329,7 @@ impl Cluster {
             let member = self.member(&mut client).await?;
             Ok((client, member, logged_in))
         };
-        let (client, member, logged_in) = match timeout(REQUEST_TIMEOUT, handshake).await {
+        let (client, member, logged_in) = match timeout(self.options().timing.limits.request, handshake).await {
             Ok(Ok(connected)) => connected,
             Ok(Err(error)) => {
                 let failure = self.translate(&attempt, &error);
@@ -341,7 +338,7 @@ impl Cluster {
                 let advice = "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
                 return Err(if hint { failure.with(advice) } else { failure });
             }
-            Err(_) => return Err(timed_out(&attempt, REQUEST_TIMEOUT)),
+            Err(_) => return Err(timed_out(&attempt, self.options().timing.limits.request)),
         };
         let version = member.version;
         if version < OLDEST {

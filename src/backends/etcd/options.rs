@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::model::Layout;
+use crate::timing::Timing;
 
 /// Which side of a pipeline the cluster is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +44,8 @@ pub struct Options {
     pub lease_budget: u32,
     /// Whether a journal keeps the changes that happen during the first copy.
     pub journaled: bool,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl Options {
@@ -58,12 +61,13 @@ impl Options {
             authorities: None,
             insecure: false,
             user: None,
-            dial_timeout: Duration::from_secs(5),
+            dial_timeout: Timing::default().limits.connect,
             max_message: None,
             // LIMIT: one request costs the cluster's leader about ten microseconds. So this is half a percent of one of
             // its cores, and covers 5 000 leases in ten seconds.
             lease_budget: 500,
             journaled: true,
+            timing: Timing::default(),
         }
     }
 }

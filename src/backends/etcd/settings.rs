@@ -40,12 +40,13 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
         _ => Ok(()),
     };
     let mut options = Options::new("", Role::Source, &peers(&keys, insecure)?, "");
+    options.timing = keys.context.timing;
     let prefix = prefix(&keys, layout, side)?;
     (options.layout, options.insecure) = (layout, insecure);
     let (certificate, key) = (file("tls_cert_file")?, file("tls_key_file")?);
     options.authorities = file("tls_ca_file")?;
     let (user, password) = (keys.text("username")?.filter(|name| !name.is_empty()), file("password_file")?);
-    options.dial_timeout = dial_timeout(&keys)?.unwrap_or(options.dial_timeout);
+    options.dial_timeout = dial_timeout(&keys)?.unwrap_or(options.timing.limits.connect);
     let bytes = keys.number("etcd_max_client_msg_size_bytes", 0, i64::from(i32::MAX))?;
     options.max_message = bytes.and_then(|bytes| usize::try_from(bytes).ok()).filter(|bytes| *bytes > 0);
     let budget = keys.number("lease_budget", 1, 100_000)?.and_then(|requests| u32::try_from(requests).ok());

@@ -17,9 +17,6 @@ use crate::tls::{Check, Verifier, certificates};
 
 /// LIMIT: the time between two keep-alives. etcd refuses them if they come more often than every five seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// LIMIT: how long a peer may take to answer a keep-alive. driftless detects a dead peer within [`KEEP_ALIVE`] plus
-/// this time: 15 seconds.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// LIMIT: the HTTP/2 flow-control window of a stream, in bytes. It allows 25 MB/s at a round trip of 80 ms.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// LIMIT: the size of a certificate, key or password file. Even the bundle of all of an operating system's certificate
@@ -39,7 +36,7 @@ fn endpoint(peer: &str, options: &Options, tls: Option<&(ClientTlsConfig, Arc<Ve
         .map_err(|_| wrong("it is not an address such as https://etcd-1:2379"))?
         .connect_timeout(options.dial_timeout)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(options.timing.limits.connect)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(WATCHES * STREAM_WINDOW)

@@ -6,7 +6,7 @@ use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, Top
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
 
-use super::client::{self, Context, REQUEST_TIMEOUT};
+use super::client::{self, Context};
 use super::state::State;
 use super::topic::Topic;
 use crate::error::{Error, Result};
@@ -50,7 +50,7 @@ impl<'t> Admin<'t> {
     /// Reads the settings of the topic `name`; `None` if it does not exist.
     fn find(&self, name: &str) -> Result<Option<TopicConfig>> {
         let (_, Some(partitions)) = self.topic.cluster.describe(name)? else { return Ok(None) };
-        let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+        let options = AdminOptions::new().request_timeout(Some(self.topic.timing().limits.broker));
         let answer = self.runtime.block_on(self.client.describe_configs(&[ResourceSpecifier::Topic(name)], &options));
         let answer = answer.map_err(|error| self.fault("describe", name, &error))?;
         let setting = |key| answer.first()?.as_ref().ok()?.get(key)?.value.clone();
@@ -115,8 +115,8 @@ impl<'t> Admin<'t> {
             // With three replicas, one broker may fail, and each commit still reaches two disks.
             .set("min.insync.replicas", if replicas >= 3 { "2" } else { "1" });
         let new = settings.iter().fold(new, |new, (key, value)| new.set(key, value));
-        let options =
-            AdminOptions::new().request_timeout(Some(6 * REQUEST_TIMEOUT)).operation_timeout(Some(4 * REQUEST_TIMEOUT));
+        let limit = self.topic.timing().limits.broker;
+        let options = AdminOptions::new().request_timeout(Some(6 * limit)).operation_timeout(Some(4 * limit));
         let answer = self.runtime.block_on(self.client.create_topics([&new], &options));
         match answer.map_err(|error| self.fault("create", name, &error))?.pop() {
             Some(Err((_, code))) if code != Code::TopicAlreadyExists => {
@@ -127,7 +127,7 @@ impl<'t> Admin<'t> {
         // Wait until the brokers know the new topic and have opened its partitions, which takes a moment.
         let (begun, is_known) = (Instant::now(), || cluster.describe(name).is_ok_and(|(_, found)| found.is_some()));
         let is_open = || is_known() && (0..partitions).all(|partition| cluster.offsets(name, partition).is_ok());
-        while !is_open() && begun.elapsed() < REQUEST_TIMEOUT {
+        while !is_open() && begun.elapsed() < limit {
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())

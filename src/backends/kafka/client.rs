@@ -4,7 +4,6 @@
 //! separately, as an event. [`Context`] keeps the last such event for the error message.
 
 use std::sync::Mutex;
-use std::time::Duration;
 
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
@@ -14,10 +13,8 @@ use rdkafka::{ClientConfig, ClientContext};
 use super::lock;
 use crate::error::{Error, Result};
 use crate::source::Fut;
+use crate::timing::Timing;
 use crate::yaml::Secret;
-
-/// LIMIT: how long a broker may take to answer a request.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
@@ -26,6 +23,8 @@ pub(super) struct Connection {
     pub(super) brokers: String,
     /// librdkafka's properties for TLS and SASL.
     pub(super) properties: Vec<(&'static str, Secret)>,
+    /// The periods, and the limits for an answer.
+    pub(super) timing: Timing,
 }
 
 impl Connection {

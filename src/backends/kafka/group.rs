@@ -15,11 +15,7 @@ use super::lock;
 use super::topic::Topic;
 use crate::error::Result;
 use crate::model::Assignment;
-
-/// How often the member passes the applied offsets to the group.
-const COMMIT_EVERY: Duration = Duration::from_secs(5);
-/// LIMIT: how long a stopping process waits for the group to confirm that the process has left.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::timing::Timing;
 
 /// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
 /// rebalance with its next heartbeat.
@@ -38,6 +34,7 @@ pub(super) struct Group {
     applied: Mutex<BTreeMap<u16, i64>>,
     /// Becomes true when the group knows that this member has left.
     has_left: watch::Sender<bool>,
+    timing: Timing,
 }
 
 /// The data for the callbacks of a rebalance.
@@ -79,7 +76,12 @@ impl Group {
         let attempt = format!("join consumer group {name} at {}", options.connection.brokers);
         let waits = || watch::Sender::new(Assignment::Unknown(format!("waiting for consumer group {name}")));
         let assignments = (0..options.partitions).map(|_| waits()).collect();
-        let group = Arc::new(Self { assignments, applied: Mutex::default(), has_left: watch::Sender::new(false) });
+        let group = Arc::new(Self {
+            assignments,
+            applied: Mutex::default(),
+            has_left: watch::Sender::new(false),
+            timing: *topic.timing(),
+        });
         let context = Context::new(Member { group: Arc::clone(&group), attempt: attempt.clone() });
         let consumer = options.connection.consumer(&name, PROPERTIES, context)?;
         consumer.subscribe(&[&options.topic]).map_err(|error| consumer.context().fault(&attempt, &error))?;
@@ -106,7 +108,7 @@ impl Group {
                     logged = why;
                 }
             }
-            if committed.elapsed() > COMMIT_EVERY {
+            if committed.elapsed() > self.timing.periods.offsets {
                 committed = Instant::now();
                 self.commit(consumer, topic);
             }
@@ -148,6 +150,9 @@ impl Group {
     /// Leaves the group.
     pub(super) async fn leave(&self) {
         self.assign(|_, _| Some(Assignment::Left));
-        drop(tokio::time::timeout(LEAVE_TIMEOUT, self.has_left.subscribe().wait_for(|has_left| *has_left)).await);
+        drop(
+            tokio::time::timeout(self.timing.limits.leave, self.has_left.subscribe().wait_for(|has_left| *has_left))
+                .await,
+        );
     }
 }

@@ -26,8 +26,6 @@ use crate::error::{Error, Result};
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 /// If the reader reaches the end of a partition but not its target, it opens a new consumer after this time.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
-/// LIMIT: how long the reader waits for a record that must exist.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A partition, and an offset in it.
 pub(super) type Target = (i32, i64);
@@ -161,7 +159,7 @@ impl Reader {
             return Ok(Step::Passed);
         }
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        if since.elapsed() > RECORD_TIMEOUT {
+        if since.elapsed() > self.cluster.connection.timing.limits.progress {
             self.waiting_since = None;
             let attempt = self.cluster.attempt("read", &self.topic);
             return Err(Error::transient(format!("cannot {attempt}: timed out waiting for committed records")));

@@ -104,7 +104,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
     };
     properties.extend(login);
     properties.push(("security.protocol", Secret::new(protocol.into(), None)));
-    Ok(Connection { brokers: brokers.join(","), properties })
+    Ok(Connection { brokers: brokers.join(","), properties, timing: keys.context.timing })
 }
 
 /// Returns librdkafka's properties for a login with SASL. The list is empty if `sasl_mechanism` is not set.

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 use super::admin::{self, Admin, TopicConfig};
-use super::client::REQUEST_TIMEOUT;
 use super::index::Index;
 use super::lock;
 use super::state::{self, LogPosition, State, Stream, TableId};
@@ -134,7 +133,7 @@ impl KafkaSink {
     /// process made this claim.
     fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
         let begun = Instant::now();
-        while begun.elapsed() < REQUEST_TIMEOUT {
+        while begun.elapsed() < self.topic.timing().limits.broker {
             let record = self.topic.read()?.record(stream)?;
             if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
                 return Ok(());

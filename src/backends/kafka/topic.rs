@@ -9,7 +9,7 @@ use rdkafka::Message as _;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-use super::client::{self, Connection, Context, REQUEST_TIMEOUT};
+use super::client::{self, Connection, Context};
 use super::format::Format;
 use super::group::Group;
 use super::lock;
@@ -18,6 +18,7 @@ use super::state::{self, State, TableId};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Layout, StreamId, StreamRecord, Table};
 use crate::source::Fut;
+use crate::timing::Timing;
 
 /// How long [`Topic::read`] caches an error. Without the cache, each stream would retry the read and time out in turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
@@ -70,7 +71,8 @@ impl Cluster {
 
     /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
     pub(super) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
-        let metadata = self.ask(topic, |probe| probe.fetch_metadata(Some(topic), REQUEST_TIMEOUT))?;
+        let metadata =
+            self.ask(topic, |probe| probe.fetch_metadata(Some(topic), self.connection.timing.limits.broker))?;
         let found = metadata.topics().first();
         match found.and_then(|found| found.error()).map(Code::from) {
             None => Ok((metadata.brokers().len(), found.map(|found| found.partitions().len()))),
@@ -81,7 +83,7 @@ impl Cluster {
 
     /// Returns the first offset of a partition, and the offset before which all transactions have ended.
     pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
-        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, REQUEST_TIMEOUT))
+        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, self.connection.timing.limits.broker))
     }
 }
 
@@ -127,6 +129,11 @@ impl std::fmt::Debug for Topic {
 }
 
 impl Topic {
+    /// Returns the periods, and the limits for an answer.
+    pub(super) fn timing(&self) -> &Timing {
+        &self.options.connection.timing
+    }
+
     /// Creates the handle of a topic. Connects to nothing.
     pub(super) fn new(options: Options) -> Self {
         let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });

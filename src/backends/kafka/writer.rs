@@ -31,14 +31,10 @@ use crate::model::{Changes, Commit, LaneRecord, Layout, Micros, Op, Position, Ro
 use crate::sink::Writer;
 use crate::source::Fut;
 
-/// LIMIT: how long Kafka may take to accept a record or to end a transaction.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two checks whether Kafka has acknowledged all records.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// How often the writer checks whether the topic has lost records or gained partitions.
-const INSPECT_EVERY: Duration = Duration::from_secs(10);
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
 /// LIMIT: how many changes the writer sorts by partition at a time. A group of this size stays in the processor's cache
@@ -81,7 +77,7 @@ impl Transactions {
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
             ("transaction.timeout.ms", TRANSACTION_TIMEOUT.as_millis().to_string()),
-            ("message.timeout.ms", WRITE_TIMEOUT.as_millis().to_string()),
+            ("message.timeout.ms", topic.timing().limits.request.as_millis().to_string()),
             ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
             ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
             ("queue.buffering.max.messages", MAX_QUEUED.to_string()),
@@ -94,7 +90,7 @@ impl Transactions {
         let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let producer = options.connection.client(&properties, Context::new(Answers::default()))?;
         let begun = Self { topic: Arc::clone(topic), producer, max_record };
-        begun.producer.init_transactions(WRITE_TIMEOUT).map_err(|error| begun.fault(&error))?;
+        begun.producer.init_transactions(topic.timing().limits.request).map_err(|error| begun.fault(&error))?;
         Ok(begun)
     }
 
@@ -155,7 +151,7 @@ impl Transactions {
         let value = serde_json::to_vec(state).map_err(|_| Error::bug("cannot encode the state of the topic"))?;
         self.send_to_state_topic(state::STATE, &value)?;
         self.flush()?;
-        self.producer.commit_transaction(WRITE_TIMEOUT).map_err(|error| self.fault(&error))
+        self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
     }
 }
 
@@ -192,7 +188,7 @@ impl Lane {
             if error.fault() == Fault::Rejected {
                 // End the transaction now. While it is open, consumers wait for it.
                 drop(self.transactions.flush());
-                drop(self.transactions.producer.abort_transaction(WRITE_TIMEOUT));
+                drop(self.transactions.producer.abort_transaction(self.sink.topic.timing().limits.request));
             }
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
@@ -230,7 +226,7 @@ impl Lane {
     /// Fails if the topic has lost records; the next claim then repairs the topic. Warns if the topic has new
     /// partitions.
     fn inspect(&mut self) -> Result<()> {
-        if self.inspected.is_some_and(|(last, _)| last.elapsed() < INSPECT_EVERY) {
+        if self.inspected.is_some_and(|(last, _)| last.elapsed() < self.sink.topic.timing().periods.topic) {
             return Ok(());
         }
         self.sink.index.drop_if_idle();

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use sha2::{Digest, Sha256};
 
 use crate::model::Layout;
+use crate::timing::Timing;
 use crate::yaml::Secret;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
@@ -67,6 +68,8 @@ pub struct Options {
     /// Whether driftless reads this source into a local journal, or may switch to one if the sink falls far behind. If
     /// so, the slot may retain up to twice `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_relayed: bool,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl Options {
@@ -89,6 +92,7 @@ impl Options {
             manage_publication: true,
             max_retained: 20 << 30,
             is_relayed: false,
+            timing: Timing::default(),
         }
     }
 

@@ -34,6 +34,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     let own = keys.required_secret("conn_string", MEANING)?;
     let feed = keys.secret("change_feed_conn_string")?.filter(|feed| !feed.reveal().is_empty());
     let mut options = Options::new("", own.reveal());
+    options.timing = keys.context.timing;
     options.change_feed_conn_string = feed.as_ref().map(|feed| feed.reveal().to_owned());
     options.secrets = [own].into_iter().chain(feed).collect();
     options.tables = if is_audit { audit_tables(&keys)? } else { tables(&keys, layout, side)? };

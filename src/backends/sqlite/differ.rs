@@ -36,7 +36,6 @@ use crate::model::{Batch, Op, Position, Steps, Table};
 /// LIMIT: the maximum number of items in a backend without a log. Each item takes about 150 bytes of memory.
 const MAX_KEYS: usize = 2_000_000;
 const PAGE: usize = 1 << 18;
-const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The placeholder digest for a key that a first copy or a repair has read before any pass saw the key.
 const UNSEEN: u64 = 0;
@@ -175,6 +174,8 @@ pub(super) struct Differ {
     pass: Option<Pass>,
     rest_until: Instant,
     pending: VecDeque<Change>,
+    /// The shortest pause between two passes.
+    min_pause: Duration,
 }
 
 impl Differ {
@@ -193,6 +194,7 @@ impl Differ {
             table: Arc::default(),
             fill,
             every: options.watch_every,
+            min_pause: options.timing.periods.rescan,
             file,
             generation,
             digests,
@@ -238,7 +240,7 @@ impl Differ {
         digests.pass += 1;
         digests.signature = (after == pass.before && after.is_settled()).then_some(after);
         let spent = pass.begun.elapsed();
-        self.rest_until = Instant::now() + MIN_PAUSE.max(spent * 10);
+        self.rest_until = Instant::now() + self.min_pause.max(spent * 10);
         let seen = SeenEnd { at: now(), counter: pass.before.counter(), first: None };
         self.boundary = Position::at(LogPosition { id: digests.pass, seen: Some(seen), ..LogPosition::BEFORE }.text());
         self.since_mark = 0;

@@ -1,5 +1,6 @@
 //! The options of a SQLite backend. Where Teleport has the same option, its name is the same.
 
+use crate::timing::Timing;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -91,6 +92,8 @@ pub struct Options {
     pub events_off: bool,
     /// How often a source is checked for changes. A check costs two to four system calls, and no lock.
     pub watch_every: Duration,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl Options {
@@ -105,6 +108,7 @@ impl Options {
             // LIMIT: four checks fit into the 20 ms within which a change must be seen; idle cost stays under 1 % of a
             // core.
             watch_every: Duration::from_millis(5),
+            timing: Timing::default(),
         }
     }
 

@@ -17,6 +17,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     keys.accept(&["buffer_size", "poll_stream_period"]);
     let path = keys.required("path", "the directory that holds sqlite.db, such as /var/lib/teleport/backend")?;
     let mut options = Options::new(path);
+    options.timing = keys.context.timing;
     options.sync = keys.choice("sync", &Sync::ALL)?.unwrap_or_default();
     // At a source, ignore this key: Teleport chooses the journal mode of its file.
     options.journal = keys.choice("journal", &Journal::ALL)?.filter(|_| side == Side::Sink);

@@ -29,6 +29,7 @@ use crate::objects::store::Object;
 use crate::objects::transfer::{Budget, Copier};
 use crate::objects::{self, log};
 use crate::telemetry::names;
+use crate::timing::Timing;
 
 /// Both sides of a pipeline that copies objects.
 pub struct ObjectRoute {
@@ -43,6 +44,8 @@ pub struct ObjectRoute {
     logs: Option<tokio::sync::Mutex<Logs>>,
     /// Called with the session id whenever an event in a copied audit log file announces a new recording.
     pub announce: Arc<dyn Fn(&str) + Send + Sync>,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
 }
 
 impl ObjectRoute {
@@ -63,13 +66,15 @@ impl ObjectRoute {
             created: Box::new(move |object: &Object| count(&counted.0, &counted.1, 1, object.size)),
             busy: Mutex::default(),
         });
+        let timing = config.timing;
+        let folder = |path| Folder::new(path, layout, timing.periods.settle);
         let logs = match (layout, &pipeline.src.location, &pipeline.dst.location) {
             (Layout::AuditLog, Location::Folder(from), Location::Folder(to)) => {
-                Some(Logs::new(Folder::new(from, layout), Folder::new(to, layout)).into())
+                Some(Logs::new(folder(from), folder(to)).into())
             }
             _ => None,
         };
-        Ok(Self { pipeline: pipeline.clone(), local, status, copier, logs, announce: Arc::new(|_| {}) })
+        Ok(Self { pipeline: pipeline.clone(), local, status, copier, logs, announce: Arc::new(|_| {}), timing })
     }
 
     /// Returns the names of the source and the destination.

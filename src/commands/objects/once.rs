@@ -21,10 +21,6 @@ use crate::telemetry::waits::waiting;
 
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
 const LOG_LAG: Duration = Duration::from_secs(5);
-/// LIMIT: how long the source or a running process may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long `promote` copies objects. It is short, because auth servers can start without the objects.
-const LAST_PASS: Duration = Duration::from_secs(10);
 
 /// Copies all missing objects. The caller must own the pipeline.
 async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
@@ -77,14 +73,14 @@ pub async fn verify(
     contents: bool,
 ) -> Result<(Verified, Vec<(&'static str, String)>)> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
-    let live = status::ask(&route.local).await?.is_some();
+    let live = status::ask(&route.local, route.timing.limits.status).await?.is_some();
     check::refuse_sides(route).await?;
     if repair && !live {
         repaired = copy_alone(route).await?;
     } else if repair && route.logs.is_none() {
         // Two passes at once do no harm. Only the running pipeline may append to log files.
         route.pass(&mut repaired, &|_| {}).await?;
-        control::ask(&route.local, Request::Repair, ANSWER_TIMEOUT).await?;
+        control::ask(&route.local, Request::Repair, route.timing.limits.answer).await?;
     }
     match &route.logs {
         Some(logs) => logs.lock().await.compare(if live { LOG_LAG } else { Duration::ZERO }, &mut tally).await?,
@@ -149,7 +145,7 @@ async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Resu
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
 pub async fn status(route: &ObjectRoute) -> Result<View> {
-    if let Some(view) = status::ask(&route.local).await? {
+    if let Some(view) = status::ask(&route.local, route.timing.limits.status).await? {
         return Ok(view);
     }
     let (complete, ended) = (route.local.complete().filter(|_| route.has_same_sides()), route.local.end_reason());
@@ -169,19 +165,22 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
 pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
-    let silent = |_| Err(Error::transient(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())));
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, check::refuse_sides(route));
-    let (answer, ownership) =
-        tokio::join!(answer, async { if dry_run { None } else { Some(promote::own(&route.local).await) } });
+    let silent = |_| Err(Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64())));
+    let answer = tokio::time::timeout(route.timing.limits.answer, check::refuse_sides(route));
+    let (answer, ownership) = tokio::join!(answer, async {
+        if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) }
+    });
     let (mut tally, mut is_whole) = (Tally::default(), false);
     match (answer.unwrap_or_else(silent), ownership) {
         (Err(error), _) => (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string())),
         (Ok(()), None) => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
-        (Ok(()), Some(Ok(_ownership))) => match tokio::time::timeout(LAST_PASS, copy_all(route, &mut tally)).await {
-            Ok(Err(error)) => receipt.warnings.push(error.to_string()),
-            copied => is_whole = copied.is_ok(),
-        },
+        (Ok(()), Some(Ok(_ownership))) => {
+            match tokio::time::timeout(route.timing.limits.last_pass, copy_all(route, &mut tally)).await {
+                Ok(Err(error)) => receipt.warnings.push(error.to_string()),
+                copied => is_whole = copied.is_ok(),
+            }
+        }
     }
     let complete = route.local.complete().filter(|_| route.has_same_sides());
     let age = |complete| if is_whole { 0.0 } else { (wall_clock() - complete) as f64 / 1e6 };

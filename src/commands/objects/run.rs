@@ -40,8 +40,6 @@ const SAVE_EVERY: Duration = Duration::from_millis(250);
 const FIRST_WAIT: Duration = Duration::from_secs(5);
 /// LIMIT: after a request to stop, how long the pipeline keeps copying announced recordings.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: the longest pause between two attempts while a side does not answer.
-const DOWN_PAUSE: Duration = Duration::from_secs(5);
 /// LIMIT: retries if an announced session has no objects yet. Its audit event may arrive before its recording.
 const EMPTY_RETRIES: u32 = 3;
 
@@ -132,7 +130,7 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
                 if error.fault().is_transient() || (route.has_same_sides() && error.fault().is_recoverable()) =>
             {
                 failures += 1;
-                pause_after(route, &error, failures, DOWN_PAUSE).await;
+                pause_after(route, &error, failures, route.timing.periods.retry).await;
             }
             connected => return connected.inspect(|()| route.status.update(|status| status.reason.clear())),
         }
@@ -221,7 +219,8 @@ impl Follower<'_> {
             let Copier { source, sink, .. } = &*route.copier;
             let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
             let max_age = Duration::from_micros(self.schedule().max_age.unsigned_abs());
-            pause_after(route, &error, failures, if is_up { max_age } else { max_age.min(DOWN_PAUSE) }).await;
+            pause_after(route, &error, failures, if is_up { max_age } else { max_age.min(route.timing.periods.retry) })
+                .await;
         }
         route.status.update(|status| status.reason.clear());
         if !route.local.cursor().is_empty() {

@@ -17,12 +17,8 @@ use crate::engine::status::{Shared, State, Status};
 use crate::error::{Error, Result};
 use crate::model::Checkpoint;
 use crate::telemetry::waits::waiting;
+use crate::timing::Limits;
 
-/// LIMIT: how long a running process may take to accept the request to stop.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long `promote` waits for a running process to finish its writes. Also how long it waits for a copy that
-/// makes no progress.
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
 /// journal has nothing to send, and the copy may never reach the journal's last position.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,18 +30,18 @@ const POLL: Duration = Duration::from_millis(50);
 /// # Errors
 /// Transient, if a process does not end. Config, if a process still writes a journal.
 pub async fn stop_others(config: &Config) -> Result<()> {
-    let mut all = Vec::new();
+    let (mut all, limits) = (Vec::new(), &config.timing.limits);
     for pipeline in &config.pipelines {
         let shares = if shared::is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
         for name in shares.iter().chain([&pipeline.name]) {
             let local = Local::new(&config.state_dir, name);
-            drop(waiting("the running process to finish its writes", own(&local)).await?);
+            drop(waiting("the running process to finish its writes", own(&local, limits)).await?);
             all.push(local);
         }
     }
     let begun = Instant::now();
     while let Some(local) = all.iter().find(|local| local.lock_journal().is_err()) {
-        if begun.elapsed() > TIMEOUT {
+        if begun.elapsed() > limits.progress {
             return Err(Error::config(format!(
                 "a process still writes the journal in {}; stop the service, or `driftless capture`, and try again",
                 local.dir().display()
@@ -61,14 +57,14 @@ pub async fn stop_others(config: &Config) -> Result<()> {
 ///
 /// # Errors
 /// Transient, if the process does not end.
-pub async fn own(local: &Local) -> Result<Ownership> {
+pub async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
     let begun = Instant::now();
-    while begun.elapsed() < TIMEOUT {
+    while begun.elapsed() < limits.progress {
         if let Some(ownership) = owner::acquire(local)? {
             return Ok(ownership);
         }
         // If the process does not answer, it may be about to end.
-        drop(control::ask(local, Request::Stop, ANSWER_TIMEOUT).await);
+        drop(control::ask(local, Request::Stop, limits.answer).await);
         tokio::time::sleep(POLL).await;
     }
     let file = local.file("owner");
@@ -158,8 +154,8 @@ async fn wait_and_verify(
     goal: &Goal,
     receipt: &mut Receipt,
 ) -> Result<()> {
-    let local = Local::new(&config.state_dir, &pipeline.name);
-    let arrived = waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, goal)).await;
+    let (local, limits) = (Local::new(&config.state_dir, &pipeline.name), &config.timing.limits);
+    let arrived = waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, goal, limits)).await;
     if receipt.source == Source::Lost {
         if let Err(error) = arrived {
             receipt.warnings.push(format!("the last changes of the journal are not in the copy: {error}"));
@@ -174,7 +170,7 @@ async fn wait_and_verify(
         return Ok(());
     }
     let silent = async {
-        while status.get().silence < TIMEOUT {
+        while status.get().silence < limits.progress {
             tokio::time::sleep(POLL).await;
         }
     };
@@ -196,26 +192,26 @@ async fn wait_and_verify(
         )));
     }
     let goal = Goal::Head(status.get().heads + 2);
-    waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, &goal)).await
+    waiting("the last changes to arrive in the copy", wait_for_goal(&local, status, &goal, &config.timing.limits)).await
 }
 
 /// Waits until `goal` is reached.
-async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal) -> Result<()> {
+async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Limits) -> Result<()> {
     let (mut last, mut since) = (None, Instant::now());
-    let mut timeout = TIMEOUT;
+    let mut timeout = limits.progress;
     while since.elapsed() < timeout {
         let status = shared.get();
         let is_open = matches!(status.state, State::CatchingUp | State::Following);
         timeout = match goal {
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
-            Goal::Head(_) | Goal::Journal(_) => TIMEOUT,
+            Goal::Head(_) | Goal::Journal(_) => limits.progress,
         };
         if goal.is_reached(&status) {
             return Ok(());
         }
         if status.state == State::Standby {
             // A supervisor has started the stopped process again.
-            drop(control::ask(local, Request::Stop, ANSWER_TIMEOUT).await);
+            drop(control::ask(local, Request::Stop, limits.answer).await);
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
         if reached != last {

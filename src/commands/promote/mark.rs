@@ -3,8 +3,6 @@
 //! A later promotion may make the other side the live store. driftless then replaces the old promotion mark with an
 //! *end mark*, which says that this store is a copy again. So each store shows by itself whether it is live.
 
-use std::time::Duration;
-
 use crate::backends::endpoint::Endpoint;
 use crate::commands::promote::Receipt;
 use crate::commands::route::{Route, sink_of};
@@ -13,9 +11,6 @@ use crate::commands::wall_clock;
 use crate::config::{Pipeline, Snapshot};
 use crate::error::Result;
 use crate::model::{Claim, Micros, Owner, Promotion};
-
-/// LIMIT: how long the source may take to read or write its promotion mark.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the destination's promotion mark, if the destination is the live store now.
 ///
@@ -43,7 +38,7 @@ pub async fn set_live(route: &Route, owner: &Owner, receipt: String, answers: bo
     let mut warning = None;
     if let (Some(source), Some(_)) = (&route.source_as_sink, other.filter(Promotion::is_live)) {
         let ended = async { write(source, owner, &Promotion::ended(at), stored_mark(source).await?.epoch).await };
-        let ended = tokio::time::timeout(TIMEOUT, ended).await;
+        let ended = tokio::time::timeout(route.timing.limits.answer, ended).await;
         warning = (!matches!(ended, Ok(Ok(())))).then(|| {
             "`driftless gate` may still let auth servers start on the old source; start none there until driftless \
              copies into it"
@@ -96,7 +91,7 @@ async fn stored_mark(side: &Endpoint) -> Result<StoredMark> {
 /// Returns the source's promotion mark; `None` if it has none or does not answer.
 async fn source_mark(route: &Route) -> Option<Promotion> {
     let source = route.source_as_sink.as_ref()?;
-    tokio::time::timeout(TIMEOUT, stored_mark(source)).await.ok()?.ok()?.mark
+    tokio::time::timeout(route.timing.limits.answer, stored_mark(source)).await.ok()?.ok()?.mark
 }
 
 /// Replaces the mark that has the epoch `seen_epoch` by `mark`.

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -36,8 +36,6 @@ mod catch_up;
 pub mod mark;
 pub mod seal;
 
-/// LIMIT: how long reading the auth servers' heartbeats from the source may take.
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str = "no pipeline kept this copy up to date: it has the state of its last `clone` or `restore`";
 
@@ -148,7 +146,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         _ => receipt.refusals.push(format!("the copy is not complete: {}", view.reason)),
     }
     if let Some(record) = record.as_ref().filter(|_| is_lost)
-        && status::is_run_elsewhere(&route, record, status::LONG_OWNER_WATCH).await?
+        && status::is_run_elsewhere(&route, record, route.timing.limits.long_owner_watch()).await?
     {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";
         receipt.refusals.push(why.to_owned());
@@ -178,7 +176,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
 async fn contents(route: &Route) -> Result<Contents> {
     match &route.whole_sink {
         Some(store) if route.sink.layout == Layout::Teleport => {
-            cluster::read_with_timeout(&**store, &*bodies(route.sink.backend)?).await
+            cluster::read_with_timeout(&**store, &*bodies(route.sink.backend)?, route.timing.limits.answer).await
         }
         _ => Ok(Contents::default()),
     }
@@ -262,7 +260,7 @@ pub async fn promote(
         let route = Route::open(&config, pipeline)?;
         let mut receipt = receipt.clone();
         if status::inspect(&route).await?.is_some() {
-            let ownership = own(&route.local).await?;
+            let ownership = own(&route.local, &route.timing.limits).await?;
             receipt.warnings.extend(drop_slot(&config, pipeline, &route).await);
             release(&route, ownership.owner()).await?;
         }
@@ -329,7 +327,7 @@ fn refuse(receipt: &Receipt, confirmed: Confirmed) -> Result<()> {
 async fn servers(route: &Route) -> Result<Vec<String>> {
     let Some(guard) = route.guard() else { return Ok(Vec::new()) };
     let silent = |_| Error::transient("cannot read the heartbeats of the source: it has stopped answering; try again");
-    tokio::time::timeout(TIMEOUT, guard.source_servers()).await.map_err(silent)?
+    tokio::time::timeout(route.timing.limits.answer, guard.source_servers()).await.map_err(silent)?
 }
 
 /// Returns the time up to which the copy has every change of a lost source, or `None` if it is unknown. The time comes

@@ -13,10 +13,6 @@ use crate::config::{Config, Pipeline};
 use crate::error::{Error, Fault, Result};
 use crate::model::{Level, Owner, StreamRecord};
 
-/// LIMIT: how long the source may take to drop a slot.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// LIMIT: how long `promote` waits for an answer from a source that counts as lost. An answer stops the promotion.
-const LOST_SOURCE_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to claim the lanes.
 const POLL: Duration = Duration::from_millis(50);
 /// LIMIT: attempts to claim the lanes. An attempt fails if another process claims them at the same time.
@@ -45,7 +41,7 @@ pub async fn seal(
     let mut all = Vec::new();
     for (pipeline, receipt) in config.pipelines.iter().zip(receipts) {
         let route = Route::open(config, pipeline)?;
-        let ownership = own(&route.local).await?;
+        let ownership = own(&route.local, &route.timing.limits).await?;
         all.push(LockedCopy { pipeline, route, ownership, receipt });
     }
     for held in &mut all {
@@ -73,7 +69,7 @@ impl LockedCopy<'_> {
     /// Fences every writer. Fails if the copy or its source has changed since the operator confirmed the promotion.
     async fn check(&mut self, has_run: bool) -> Result<()> {
         let (name, route) = (&self.pipeline.name, &self.route);
-        let head = tokio::time::timeout(LOST_SOURCE_WAIT, status::head(route));
+        let head = tokio::time::timeout(route.timing.limits.lost_source, status::head(route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
             let why = "the source answers again, so it is not lost; to promote the copy anyway, repeat `promote`";
             return Err(Error::transient(format!("{name}: {why}")));
@@ -109,7 +105,7 @@ pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route) -> O
     if !route.source.has_slot() || !unchosen_readers(config, pipeline).is_empty() {
         return None;
     }
-    let dropped = tokio::time::timeout(TIMEOUT, route.source.drop_slot()).await;
+    let dropped = tokio::time::timeout(route.timing.limits.answer, route.source.drop_slot()).await;
     let is_gone = matches!(dropped, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
         format!(

@@ -24,12 +24,6 @@ use crate::model::{
 use crate::source::{AskPromotion, Fut};
 use crate::store::{Range, Store};
 
-/// How often to check the destination. Each check of a DynamoDB table costs one or two read units.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// LIMIT: how long the source may take to return its heartbeats, or the mark of its promotion.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// LIMIT: bytes of a page. A heartbeat has about 500 bytes, and a cluster has a few auth servers.
 const PAGE_BYTES: usize = 4 << 10;
 
@@ -102,6 +96,8 @@ pub struct Guard {
     sink: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     seen: Mutex<KnownHeartbeats>,
+    /// How long the source may take to return its heartbeats, or its promotion record.
+    source_timeout: Duration,
 }
 
 impl Guard {
@@ -114,9 +110,21 @@ impl Guard {
         source: Option<Arc<dyn Store>>,
         sink: Arc<dyn Store>,
         clock: Arc<dyn Clock>,
+        source_timeout: Duration,
     ) -> Self {
         let prefix = converter.heartbeats();
-        Self { stream, converter, promotions, prefix, slice: None, source, sink, clock, seen: Mutex::default() }
+        Self {
+            stream,
+            converter,
+            promotions,
+            prefix,
+            slice: None,
+            source,
+            sink,
+            clock,
+            seen: Mutex::default(),
+            source_timeout,
+        }
     }
 
     /// Makes the guard check only for promotions, not for auth servers that run on the destination.
@@ -163,7 +171,7 @@ impl Guard {
         if let Some(source) = &self.promotions.source {
             let here = tokio::select! {
                 here = source() => here,
-                () = self.clock.sleep(SOURCE_TIMEOUT) => Ok(None),
+                () = self.clock.sleep(self.source_timeout) => Ok(None),
             };
             if here.is_ok_and(|here| here.is_some_and(|here| here.is_live() && here.at > there.at)) {
                 return Ok(None);
@@ -290,7 +298,7 @@ impl Guard {
         let range = OnceLock::new();
         let heartbeats = tokio::select! {
             heartbeats = self.read(source.as_ref(), &range, false) => heartbeats?,
-            () = self.clock.sleep(SOURCE_TIMEOUT) => {
+            () = self.clock.sleep(self.source_timeout) => {
                 return Err(Error::transient("cannot read heartbeats: the source does not answer"));
             }
         };
@@ -372,14 +380,15 @@ pub(crate) struct Watch {
     range: Arc<OnceLock<Range>>,
     due: Duration,
     check: Option<Fut<'static, ()>>,
+    every: Duration,
 }
 
 impl Watch {
     /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
     /// destination.
-    pub(crate) fn new(guard: Option<Arc<Guard>>, clock: Arc<dyn Clock>) -> Self {
-        let due = clock.now() + CHECK_INTERVAL;
-        Self { guard, clock, range: Arc::default(), due, check: None }
+    pub(crate) fn new(guard: Option<Arc<Guard>>, clock: Arc<dyn Clock>, every: Duration) -> Self {
+        let due = clock.now() + every;
+        Self { guard, clock, range: Arc::default(), due, check: None, every }
     }
 
     /// Waits until a check finds a running cluster on the destination, and returns that check's error. Cancel-safe.
@@ -396,7 +405,7 @@ impl Watch {
             };
             let checked = check.await;
             self.check = None;
-            self.due = self.clock.now() + CHECK_INTERVAL;
+            self.due = self.clock.now() + self.every;
             match checked {
                 Err(error) if error.fault() == Fault::Live => return error,
                 // No alarm: a destination that does not answer accepts no writes either. Forget the range, because the

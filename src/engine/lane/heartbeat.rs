@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //!
-//! - A heartbeat is sent only if the record has not changed for [`INTERVAL`].
+//! - A heartbeat is sent only if the record has not changed for `Periods::keepalive`.
 //! - The lane's own thread sends it, so a lane that hangs sends none.
 //! - The lane goes on whether or not the heartbeat succeeds.
 
@@ -18,11 +18,7 @@ use crate::engine::clock::Clock;
 use crate::model::StreamId;
 use crate::sink::Sink;
 use crate::source::Fut;
-
-/// LIMIT: time between two heartbeats. An idle lane commits every two seconds, so ordinary work needs no heartbeats. A
-/// claim counts as abandoned after four missed heartbeats. If a heartbeat gets no answer in this time, the lane drops
-/// it and sends the next one.
-pub const INTERVAL: Duration = Duration::from_millis(2_500);
+use crate::timing::Timing;
 
 /// Sends the heartbeats of one lane under one epoch.
 pub struct Heartbeat {
@@ -34,12 +30,23 @@ pub struct Heartbeat {
     /// When the record last changed, or a heartbeat last tried to change it.
     last_change: Duration,
     pending: Option<Fut<'static, ()>>,
+    interval: Duration,
+    /// How long to wait for an answer. After that, the lane drops the heartbeat and sends the next one.
+    timeout: Duration,
 }
 
 impl Heartbeat {
     /// Creates the heartbeats of a lane that was just claimed under `epoch`.
-    pub fn new(sink: Arc<dyn Sink>, stream: StreamId, lane: u16, epoch: u64, clock: Arc<dyn Clock>) -> Self {
-        Self { sink, stream, lane, epoch, last_change: clock.now(), clock, pending: None }
+    pub fn new(
+        sink: Arc<dyn Sink>,
+        stream: StreamId,
+        lane: u16,
+        epoch: u64,
+        clock: Arc<dyn Clock>,
+        timing: &Timing,
+    ) -> Self {
+        let (interval, timeout) = (timing.periods.keepalive(), timing.limits.keepalive_answer());
+        Self { sink, stream, lane, epoch, last_change: clock.now(), clock, pending: None, interval, timeout }
     }
 
     /// Notes that a commit was applied.
@@ -49,7 +56,7 @@ impl Heartbeat {
 
     /// Returns the time at which the next heartbeat is due, unless a commit is applied before.
     pub fn due(&self) -> Duration {
-        self.last_change + INTERVAL
+        self.last_change + self.interval
     }
 
     /// Waits for `work`, and sends heartbeats until it is done.
@@ -79,7 +86,7 @@ impl Heartbeat {
             let (sink, stream, lane, epoch) = (Arc::clone(&self.sink), self.stream.clone(), self.lane, self.epoch);
             self.pending = Some(Box::pin(async move { sink.heartbeat(&stream, lane, epoch).await }));
         }
-        let timeout = self.clock.sleep(self.due().saturating_sub(self.clock.now()));
+        let timeout = self.clock.sleep((self.last_change + self.timeout).saturating_sub(self.clock.now()));
         let Some(pending) = &mut self.pending else { return };
         tokio::select! {
             biased;
@@ -104,8 +111,8 @@ mod tests {
     #[test]
     fn idle_lane_commits_before_a_heartbeat_is_due() {
         let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
-        let converter = Arc::from(memory::converter());
-        let mut lane = Lane::new(limits, converter, &LaneRecord::default(), Duration::ZERO);
+        let (converter, periods) = (Arc::from(memory::converter()), Timing::default().periods);
+        let mut lane = Lane::new(limits, converter, &LaneRecord::default(), periods, Duration::ZERO);
         let (mut moved, mut seq) = (Duration::ZERO, 0_u8);
         for tick in 1..10_000_u32 {
             let now = Duration::from_millis(10) * tick;
@@ -122,7 +129,7 @@ mod tests {
                 lane.landed(now);
                 moved = now;
             }
-            assert!(now < moved + INTERVAL, "nothing moved from {moved:?} to {now:?}");
+            assert!(now < moved + periods.keepalive(), "nothing moved from {moved:?} to {now:?}");
         }
     }
 }

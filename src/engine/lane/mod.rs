@@ -32,14 +32,7 @@ use crate::engine::lane::take::Cut;
 use crate::error::Result;
 use crate::model::{Changes, Checkpoint, Commit, LaneRecord, Micros, Op, PartitionId, Position, shown};
 use crate::sink::Limits;
-
-/// LIMIT: how long a lane that has no changes waits before it commits a new position. Otherwise each change in one lane
-/// would make all other lanes commit, too. The cost: the source keeps its history up to a second longer.
-const POSITION_DELAY: Duration = Duration::from_secs(1);
-
-/// LIMIT: longest time between two commits of an idle lane. A claim counts as abandoned if its record has not changed
-/// for ten seconds.
-const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
+use crate::timing::Periods;
 
 /// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
 /// lane waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
@@ -108,6 +101,7 @@ pub struct Lane {
     /// For each item that the sink cannot hold: the reason, and a name that is safe to show. The runner reports these
     /// entries and empties the list.
     left_out: Vec<(LeftOut, String)>,
+    periods: Periods,
 }
 
 struct InFlight {
@@ -117,8 +111,15 @@ struct InFlight {
 
 impl Lane {
     /// Creates a lane that continues from its record in the sink.
-    pub fn new(limits: Limits, converter: Arc<dyn Converter>, record: &LaneRecord, now: Duration) -> Self {
+    pub fn new(
+        limits: Limits,
+        converter: Arc<dyn Converter>,
+        record: &LaneRecord,
+        periods: Periods,
+        now: Duration,
+    ) -> Self {
         Self {
+            periods,
             limits,
             converter,
             reached: record.checkpoint.clone(),
@@ -266,16 +267,17 @@ impl Lane {
         let flush = std::mem::take(&mut self.flush);
         if self.staged {
             // The rest of an open transaction is still to come.
-            return Ok(Action::Wait(now + POSITION_DELAY));
+            return Ok(Action::Wait(now + self.periods.position_delay()));
         }
         if self.upto.is_empty() {
             self.held_since = None;
-            let due = self.last_commit + IDLE_COMMIT_INTERVAL;
+            let due = self.last_commit + self.periods.idle_commit;
             let is_due = due <= now && self.in_flight.is_empty();
             return if is_due { self.commit(now, wall) } else { Ok(Action::Wait(due)) };
         }
         // If the periodic commit is due earlier, it includes the held positions.
-        let due = (*self.held_since.get_or_insert(now) + POSITION_DELAY).min(self.last_commit + IDLE_COMMIT_INTERVAL);
+        let due = (*self.held_since.get_or_insert(now) + self.periods.position_delay())
+            .min(self.last_commit + self.periods.idle_commit);
         if flush || due <= now { self.commit(now, wall) } else { Ok(Action::Wait(due)) }
     }
 

@@ -27,6 +27,7 @@ use crate::model::{Changes, Commit, PartitionId};
 use crate::sink::Writer;
 use crate::source::Fut;
 use crate::telemetry::waits::{of_stream, waiting};
+use crate::timing::Timing;
 
 /// The signals between the lanes of a session and the loop that feeds them.
 #[derive(Clone, Debug)]
@@ -102,6 +103,7 @@ pub struct Runner {
     pub(crate) published: u64,
     /// The last source transaction that was committed in pieces, identified by the position before it.
     pub(crate) split: Option<(PartitionId, Vec<u8>)>,
+    pub(crate) timing: Timing,
 }
 
 impl Runner {
@@ -190,19 +192,22 @@ impl Runner {
     /// Waits for the answer to the oldest commit in flight. After a transient failure, resends the commits in flight
     /// unchanged. `unsent` is how many of the newest commits were built but never sent; the retry skips them.
     async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
-        let (mut attempt, mut refused) = (0, None);
+        let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
         while let Some(answer) = self.answers.pop_front() {
             let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.heartbeat.during(answer);
-            let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused).await else {
+            let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace).await
+            else {
                 return Err(self.give_up());
             };
             let Err(error) = answer? else {
                 self.landed();
                 return Ok(());
             };
-            let Reaction::Retry(pause) = retry::of_commit(error.fault(), attempt) else { return Err(error) };
+            let Reaction::Retry(pause) = retry::of_commit(error.fault(), attempt, self.timing.periods.retry) else {
+                return Err(error);
+            };
             attempt += 1;
             refused = refused.or_else(|| Some(self.clock.now()));
             self.report.refused(&error, attempt, pause);
@@ -212,7 +217,7 @@ impl Runner {
                 return Err(error);
             }
             let pause = self.heartbeat.during(self.clock.sleep(pause));
-            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused).await.is_none() {
+            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused, grace).await.is_none() {
                 return Err(self.give_up());
             }
             if self.signals.is_over() {
@@ -302,17 +307,18 @@ async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut ca
 }
 
 /// Awaits `work`, but limits how long a failing sink can delay a stop. `refused` is when the sink first refused the
-/// commit, if ever. Returns `None` if the process must stop and [`retry::STOP_GRACE`] has passed since that refusal.
+/// commit, if ever. Returns `None` if the process must stop and `grace` has passed since that refusal.
 async fn unless_stop_times_out<T>(
     work: impl Future<Output = T>,
     signals: &Signals,
     clock: &dyn Clock,
     refused: Option<Duration>,
+    grace: Duration,
 ) -> Option<T> {
     let timeout = async {
         let Some(refused) = refused else { return std::future::pending().await };
         stopping(&signals.stop).await;
-        clock.sleep((refused + retry::STOP_GRACE).saturating_sub(clock.now())).await;
+        clock.sleep((refused + grace).saturating_sub(clock.now())).await;
     };
     tokio::select! {
         biased;

@@ -7,7 +7,7 @@ use crate::model::{Batch, Row, Steps};
 
 fn lane() -> Lane {
     let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
-    Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Duration::ZERO)
+    Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO)
 }
 
 fn share(seq: u64, from: u8, to: u8) -> Work {
@@ -59,7 +59,7 @@ fn lane_at(place: u8) -> Lane {
     let checkpoint = [(PartitionId::new("p"), Position::at([place]))].into_iter().collect();
     let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
     let record = LaneRecord { checkpoint, ..LaneRecord::default() };
-    Lane::new(limits, Arc::from(memory::converter()), &record, Duration::ZERO)
+    Lane::new(limits, Arc::from(memory::converter()), &record, Periods::default(), Duration::ZERO)
 }
 
 #[test]
@@ -222,7 +222,9 @@ fn replaced_changes_do_not_count_toward_the_commit_size() {
 #[test]
 fn without_staging_only_a_large_transaction_is_split() {
     let limits = Limits { changes: 4, bytes: 1 << 20, stage: false, in_flight: 1 };
-    let lane = || Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Duration::ZERO);
+    let lane = || {
+        Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO)
+    };
     let upto = |commit: &Commit| commit.upto.get(&PartitionId::new("p")).clone();
 
     // The transaction arrives in two batches. The commit before it does not include any of it.
@@ -263,7 +265,8 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
         batch.mark(Position::at([upto]));
         Work::Share(Share { seq: 9, batch: Arc::new(batch), picks: None })
     };
-    let mut lane = Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Duration::ZERO);
+    let mut lane =
+        Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO);
     lane.push(puts(1, 0, &["before"], NOW, true));
     assert_eq!(sent(&mut lane, MS).unwrap().upto.get(&name), &Position::at([1]));
     lane.landed(MS);

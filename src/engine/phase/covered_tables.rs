@@ -9,16 +9,12 @@
 //! not deliver, this is a gap.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::engine::claimed_lanes::ClaimedLanes;
 use crate::engine::pipeline::Pipeline;
 use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId, Position, StreamMark, Table};
 use crate::store::{Stamp, Store};
-
-/// LIMIT: time between two checks of the source's tables. A difference counts only if two checks in a row find it.
-const INTERVAL: Duration = Duration::from_secs(30);
 
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, Stamp)>;
@@ -79,13 +75,13 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
     )))
 }
 
-/// Waits for [`INTERVAL`], then reads the source's tables. If the checkpoint has no table marks (`is_marked` is false),
-/// there is nothing to check, and this function never returns.
+/// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table marks (`is_marked`
+/// is false), there is nothing to check, and this function never returns.
 pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
     if !is_marked {
         std::future::pending::<()>().await;
     }
-    pipeline.clock.sleep(INTERVAL).await;
+    pipeline.clock.sleep(pipeline.settings.timing.periods.tables).await;
     pipeline.source_store.tables().await
 }
 

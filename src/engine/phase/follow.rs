@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::engine::claimed_lanes::{ClaimedLanes, Event, TICK};
+use crate::engine::claimed_lanes::{ClaimedLanes, Event};
 use crate::engine::diff::tally::Tally;
 use crate::engine::flow::resync_handoff::Handoff;
 use crate::engine::phase::resync::Comparer;
@@ -241,7 +241,7 @@ impl<'p> SideTasks<'p> {
 async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
     let head = pipeline.source.head().await;
     if head.as_ref().is_err_and(|error| error.fault().is_recoverable()) {
-        pipeline.clock.sleep(TICK).await;
+        pipeline.clock.sleep(pipeline.settings.timing.periods.tick).await;
     }
     head
 }

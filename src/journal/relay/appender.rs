@@ -29,10 +29,6 @@ use crate::telemetry::names;
 /// LIMIT: if the disk is full, how long the appender waits before it retries the write.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// LIMIT: how often the appender saves the destinations' cursors and removes old segments. So an unneeded frame may
-/// stay in the journal for this much longer.
-pub(super) const TIDY_EVERY: Duration = if cfg!(test) { Duration::from_millis(200) } else { Duration::from_secs(5) };
-
 /// LIMIT: a snapshot must leave `max_bytes / SPARE` bytes free, for the changes that arrive while it is taken.
 const SPARE: u64 = 8;
 /// LIMIT: the appender checks for room each time it has written this many bytes of a snapshot. The value is far below
@@ -108,6 +104,7 @@ pub(super) struct Appender {
     pub(super) snapshot_bytes: u64,
     /// Bytes of snapshot pages that were written since the last check of free space.
     pub(super) unchecked_bytes: u64,
+    pub(super) tidy_every: Duration,
 }
 
 fn describe(held: &Held) -> String {
@@ -151,7 +148,7 @@ impl Appender {
         // compared with the rest of the write. The other half of `waiting_bytes` is for the next group.
         let group = self.writer.waiting_bytes() / 2;
         loop {
-            if self.tidied.elapsed() >= TIDY_EVERY {
+            if self.tidied.elapsed() >= self.tidy_every {
                 self.tidy(None)?;
             }
             select! {
@@ -172,7 +169,7 @@ impl Appender {
                     let ended = self.flusher.ended(received);
                     self.write_ended(ended)?;
                 }
-                default(TIDY_EVERY.saturating_sub(self.tidied.elapsed())) => {}
+                default(self.tidy_every.saturating_sub(self.tidied.elapsed())) => {}
             }
             let more = !self.requests.is_empty();
             if !self.round.any || self.flusher.is_busy() || (more && self.round.bytes < group) {

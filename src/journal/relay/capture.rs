@@ -2,6 +2,7 @@
 //! memory) and to the appender (which writes the journal), and tells the source what it may forget.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crossbeam_channel::Sender;
 
@@ -11,17 +12,20 @@ use crate::error::{Error, Result};
 use crate::model::{Checkpoint, PartitionId};
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how often the capture checks whether the history that the source retains is at half of its allowed size.
-const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
-
-/// LIMIT: how often the capture requests the source's head, as a multiple of [`LOOK_EVERY`]. It asks only while the
+/// LIMIT: how often the capture requests the source's head, as a multiple of `Periods::tick`. It asks only while the
 /// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
-const HEAD_EVERY: u32 = if cfg!(test) { 1 } else { 10 };
+const HEAD_EVERY: u32 = 10;
 
 /// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower
 /// gets the error.
-pub(super) async fn run(source: Arc<dyn Source>, tail: Box<dyn Tail>, hub: Arc<Hub>, requests: Sender<Request>) {
-    if let Err(error) = follow(&*source, tail, &hub, &requests).await {
+pub(super) async fn run(
+    source: Arc<dyn Source>,
+    tail: Box<dyn Tail>,
+    hub: Arc<Hub>,
+    requests: Sender<Request>,
+    tick: Duration,
+) {
+    if let Err(error) = follow(&*source, tail, &hub, &requests, tick).await {
         hub.fail(&error);
     }
 }
@@ -36,9 +40,15 @@ async fn await_head(head_request: &mut Option<HeadRequest<'_>>) -> Result<Checkp
     }
 }
 
-async fn follow(source: &dyn Source, mut tail: Box<dyn Tail>, hub: &Hub, requests: &Sender<Request>) -> Result<()> {
+async fn follow(
+    source: &dyn Source,
+    mut tail: Box<dyn Tail>,
+    hub: &Hub,
+    requests: &Sender<Request>,
+    tick: Duration,
+) -> Result<()> {
     let mut releases = hub.releases();
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut look = tokio::time::interval(tick);
     releases.mark_changed();
     let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
     loop {

@@ -201,14 +201,14 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     source.unname(4);
     let hub = relayed.last_hub().clone().unwrap();
     until("the journal knows which partitions the source no longer lists", || hub.unlisted().len() == 4).await;
-    tokio::time::sleep(2 * super::appender::TIDY_EVERY).await;
+    tokio::time::sleep(2 * super::tests::TIDY).await;
     assert_eq!(hub.reached().len(), 7, "the journal still has frames of all partitions");
     assert_eq!(journaled.head().await.unwrap().len(), 7);
     let remembers = sink.clone();
     // Retention removes these frames, one segment after the other.
     for _ in 0..3 {
         age(&source, tail.as_mut(), &mut sink).await;
-        tokio::time::sleep(super::appender::TIDY_EVERY).await;
+        tokio::time::sleep(super::tests::TIDY).await;
     }
     until("the journal forgets them", || hub.reached().len() == 3).await;
     let head = journaled.head().await.unwrap();

@@ -69,6 +69,7 @@ use crate::error::{Error, Fault, Result};
 use crate::model::{Checkpoint, Micros};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
+use crate::timing::Periods;
 
 /// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
 pub struct RelaySettings {
@@ -93,6 +94,8 @@ pub struct RelaySettings {
     pub snapshots: Option<Snapshots>,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> Micros,
+    /// How often the relay tidies the journal, checks the source and retries.
+    pub periods: Periods,
 }
 
 /// One source, its journal, and the streams that follow the journal.
@@ -281,6 +284,7 @@ impl Relay {
             done,
             retention: self.settings.retention,
             now: self.settings.now,
+            tidy_every: self.settings.periods.tidy,
             tidied: std::time::Instant::now(),
             reported: Vec::new(),
             snapshot_bytes: 0,
@@ -290,7 +294,8 @@ impl Relay {
         };
         appender.start().map_err(failed)?;
         let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshotter.run()));
-        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests));
+        let tick = self.settings.periods.tick;
+        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests, tick));
         Ok(Running { hub, capture, snapshots, written })
     }
 
@@ -317,7 +322,8 @@ impl Relay {
         }
         let begun = self.start_capture(requester).await?;
         let hub = Arc::clone(&running.insert(begun).hub);
-        tokio::spawn(restart::watch(Arc::downgrade(self), self.settings.name.clone(), Arc::clone(&hub)));
+        let (name, pause) = (self.settings.name.clone(), self.settings.periods.retry);
+        tokio::spawn(restart::watch(Arc::downgrade(self), name, Arc::clone(&hub), pause));
         Ok(hub)
     }
 

@@ -25,8 +25,6 @@ use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 use crate::source::{Fut, Source, Tail};
 
-/// LIMIT: how often to check whether the source retains too much history. The check needs no I/O.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// LIMIT: after a capture has failed to start, [`Overflow`] skips this many checks of the source before it retries.
 const RETRY_EVERY: u32 = 5;
 
@@ -85,7 +83,8 @@ impl Overflow {
 
     /// Starts the task that checks the size of the source's history, unless the task is running.
     fn watch(self: &Arc<Self>) {
-        lock(&self.watcher).get_or_insert_with(|| tokio::spawn(watch_source(Arc::downgrade(self))));
+        lock(&self.watcher)
+            .get_or_insert_with(|| tokio::spawn(watch_source(Arc::downgrade(self), self.relay.settings.periods.tick)));
     }
 
     /// Returns the folder of the journal, or `None` if the folder is missing or has no segments. The journal may be
@@ -233,10 +232,10 @@ impl Drop for Overflow {
     }
 }
 
-async fn watch_source(source: Weak<Overflow>) {
+async fn watch_source(source: Weak<Overflow>, tick: Duration) {
     let (mut wait, mut last_logged) = (0, String::new());
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(tick).await;
         let Some(source) = source.upgrade() else { return };
         if wait > 0 {
             wait -= 1;

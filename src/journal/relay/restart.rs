@@ -11,16 +11,15 @@ use super::Relay;
 use super::hub::Hub;
 use crate::error::{Error, Fault};
 
-/// LIMIT: the pause before each retry. A pipeline that opens a stream in the meantime starts a capture at once.
-const PAUSE: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
-
 fn is_retryable(error: &Error) -> bool {
     error.fault().is_recoverable() || error.fault() == Fault::StageLost
 }
 
 /// Whenever the capture fails, logs why and starts another one. Returns when the relay is stopped, when another caller
 /// has started a capture, or after an error that a retry cannot fix.
-pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>) {
+///
+/// Each retry comes after `pause`. A pipeline that opens a stream in the meantime starts a capture at once.
+pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>, pause: Duration) {
     let mut last_logged = String::new();
     loop {
         hub.wait_for_end().await;
@@ -39,7 +38,7 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>) {
                 tracing::warn!(journal = name, error = text, "reading the source into the journal failed; retrying");
                 last_logged = text;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(pause).await;
             let Some(relay) = relay.upgrade() else { return };
             match relay.restart_capture(&hub).await {
                 Ok(Some(begun)) => break begun,

@@ -172,8 +172,12 @@ pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings
         retention: Retention { bytes: u64::MAX, age: 1_000_000, outrun: Eviction::All },
         snapshots: None,
         now: || 1,
+        periods: Periods { tidy: TIDY, tick: TIDY / 2, retry: TIDY / 2, ..Periods::default() },
     }
 }
+
+/// How often the relays of these tests tidy their journals.
+pub(super) const TIDY: Duration = Duration::from_millis(200);
 
 pub(super) fn pool() -> Pool {
     Pool::new(4, 64 << 10)

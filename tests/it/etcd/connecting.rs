@@ -252,14 +252,16 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
 }
 
-/// Missing keepalives reveal a dead peer within 15 seconds.
+/// Missing keepalives reveal a dead peer.
 #[tokio::test]
 async fn a_silent_peer_is_abandoned() {
     let server = etcd::source();
     let prefix = etcd::prefix("silent");
     server.put(&format!("{prefix}k"), "v");
     let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
-    let reads = store(&Options { peers: vec![first.url(), second.url()], ..raw(server, &prefix) });
+    let mut options = Options { peers: vec![first.url(), second.url()], ..raw(server, &prefix) };
+    options.timing.limits.connect = std::time::Duration::from_secs(3);
+    let reads = store(&options);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     first.set(Weather::Silent);
     let begun = std::time::Instant::now();

@@ -468,6 +468,8 @@ fn lease_extensions_by_a_new_leader_are_copied() {
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
     let src = format!("{{ type: etcd, peers: {peers:?}, prefix: {:?} }}", source.prefix);
     let case = Case::with("leaders", source, &src, "");
+    // A member does not answer a request that it had passed to the dead leader.
+    case.site.timing("watch=10s,request=20s");
     let mut program = case.site.start("run", &[]);
     case.consistent();
     let lease = members[0].grant(60);
@@ -507,6 +509,7 @@ fn a_silent_peer_is_replaced_by_another_one() {
     let peers = [first.url(), server.url()];
     let src = format!("{{ type: etcd, peers: {peers:?}, prefix: {:?}, dial_timeout: 2s }}", source.prefix);
     let case = Case::with("silent", source, &src, "");
+    case.site.timing("watch=3s,request=5s");
     let program = case.site.start("run", &[]);
     case.consistent();
     case.source.put("/before", b"1");

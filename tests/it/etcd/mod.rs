@@ -16,9 +16,11 @@ use driftless::model::{Batch, Layout, PartitionId, Position, Steps};
 use driftless::store::Store;
 
 use crate::support::etcd::Etcd;
+use crate::support::timing::timing;
 
 fn options(server: &Etcd, prefix: &str) -> Options {
-    Options::new("test", Role::Source, &[server.url()], prefix)
+    let (timing, usual) = (timing(), Options::new("test", Role::Source, &[server.url()], prefix));
+    Options { timing, dial_timeout: timing.limits.connect, ..usual }
 }
 
 fn raw(server: &Etcd, prefix: &str) -> Options {

@@ -250,6 +250,7 @@ fn heartbeat(server: &str) -> Item {
 fn no_partition_writes_over_a_live_cluster_and_none_takes_a_copied_heartbeat_for_one() {
     let broker = Kafka::start();
     let chain = Chain::at(&broker, "live");
+    chain.applier.timing("silence=5s,broker=5s,answer=5s");
     let (_capture, mut applier) = chain.start();
     chain.source.put(&heartbeat("old"));
     chain

@@ -1,19 +1,7 @@
 //! TLS and SASL.
 
 use crate::support::kafka::{self, PASSWORD, name, site};
-use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, assert_same, items, now_us};
-use crate::support::until::until;
-
-/// Runs `clone`, and repeats it after a timeout. On a busy machine, a broker's first logins can take longer than the
-/// five seconds that driftless waits.
-fn clone(site: &Site) {
-    until("the broker answers in time", || {
-        let finished = site.run("clone", &[]);
-        assert!(finished.code == Some(0) || finished.stderr.contains("Kafka does not answer"), "{}", finished.stderr);
-        finished.code == Some(0)
-    });
-}
 
 #[test]
 fn every_login_works_and_a_wrong_one_is_named() {
@@ -43,14 +31,17 @@ fn every_login_works_and_a_wrong_one_is_named() {
             scope.spawn(move || {
                 let topic = name("login");
                 let (side, sink) = (side(&topic, port, "ca.crt", &login), SqliteDb::at(folder.join(&topic)));
-                clone(&site("into", &source.yaml(), &side, ""));
-                clone(&site("from", &side, &sink.yaml(), ""));
+                site("into", &source.yaml(), &side, "").done("clone", &[]);
+                site("from", &side, &sink.yaml(), "").done("clone", &[]);
                 assert_same(&source.dump(now_us()), &sink.dump(now_us()));
             });
         }
         for (dst, advice) in wrong {
             scope.spawn(move || {
-                let refused = site("wrong", &source.yaml(), &dst, "").run("run", &["-vvv"]);
+                // The client reports a refused login only when its request has timed out. `run` retries a mere timeout.
+                let site = site("wrong", &source.yaml(), &dst, "");
+                site.timing("broker=3s");
+                let refused = site.run("run", &["-vvv"]);
                 assert!(refused.code == Some(2) && refused.stderr.contains(advice), "{}", refused.stderr);
                 assert!(!refused.stderr.contains("planted"), "{}", refused.stderr);
             });

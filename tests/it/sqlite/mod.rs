@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::timing::timing;
 use driftless::backends::sqlite::{Journal, Options, Role, SqliteSink, SqliteSource, SqliteStore, body};
 use driftless::error::Fault;
 use driftless::model::{
@@ -49,7 +50,7 @@ impl Lite {
     }
 
     fn options(&self) -> Options {
-        Options { busy_timeout: Duration::from_secs(2), ..Options::new(&self.dir) }
+        Options { busy_timeout: Duration::from_secs(2), timing: timing(), ..Options::new(&self.dir) }
     }
 
     /// Runs SQL with the `sqlite3` program.

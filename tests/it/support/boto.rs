@@ -190,6 +190,7 @@ impl Dynamo {
             endpoint: Some(self.url()),
             keys: Some(("test".into(), SECRET.into())),
             reader_pause: std::time::Duration::from_millis(50),
+            timing: super::timing::timing(),
             ..Options::new("test", role, table)
         }
     }

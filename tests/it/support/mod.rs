@@ -28,5 +28,6 @@ pub mod secrets;
 #[cfg(feature = "dynamodb")]
 pub mod simulated;
 pub mod teleport;
+pub mod timing;
 #[cfg(any(feature = "etcd", feature = "postgresql"))]
 pub mod until;

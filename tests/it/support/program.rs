@@ -10,15 +10,15 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use super::until::{until, within};
-use super::{scale, secrets};
+use super::{scale, secrets, timing};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
 pub struct Site {
@@ -28,6 +28,8 @@ pub struct Site {
     watched: bool,
     /// A command prefix for the program.
     within: Vec<String>,
+    /// The value of `DRIFTLESS_TIMING`.
+    timing: Mutex<String>,
 }
 
 /// The output and exit code of a command.
@@ -63,7 +65,7 @@ impl Site {
         let kept = scale::kept_logs();
         let watched = kept.is_some();
         let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
-        let site = Self { folder, log, watched, within: Vec::new() };
+        let site = Self { folder, log, watched, within: Vec::new(), timing: Mutex::new(timing::variable()) };
         site.configure(yaml);
         site
     }
@@ -91,6 +93,11 @@ impl Site {
         self.within = words;
     }
 
+    /// Overrides periods or limits for all programs started from now on, such as `answer=1s,silence=2s`.
+    pub fn timing(&self, overrides: &str) {
+        self.timing.lock().unwrap().extend([",", overrides]);
+    }
+
     /// The site's folder.
     pub fn folder(&self) -> &Path {
         self.folder.path()
@@ -114,6 +121,7 @@ impl Site {
         if self.watched {
             command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
         }
+        command.env(driftless::timing::VARIABLE, &*self.timing.lock().unwrap());
         command.stdin(Stdio::null()).current_dir(self.folder.path());
         command
     }

@@ -189,13 +189,14 @@ impl Follower {
             .filter(|(id, _)| !self.readers.contains_key(*id))
             .map(|(id, offset)| (id.to_owned(), offset.clone()))
             .collect();
-        let least = self.streams.access().options().reader_pause;
+        let options = self.streams.access().options();
+        let (least, quiet) = (options.reader_pause, options.timing.periods.quiet_shard);
         for (id, offset) in ready {
             let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`.
             let empty_pages = if iterator.is_some() { EmptyPages::after(&offset) } else { EmptyPages::since(seen) };
-            let schedule = Schedule::new(Instant::now(), least);
+            let schedule = Schedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
             self.readers
                 .insert(id, Reader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen });

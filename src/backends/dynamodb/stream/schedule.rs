@@ -13,8 +13,6 @@ use tokio::time::Instant;
 
 /// The shortest pause after a page with few records or none.
 const SOON: Duration = Duration::from_millis(50);
-/// LIMIT: the longest pause for a quiet shard, unless a longer one is configured. A new record waits at most this long.
-const QUIET: Duration = Duration::from_secs(1);
 /// The shortest pause after the service throttled a request.
 const THROTTLED: Duration = Duration::from_millis(200);
 /// LIMIT: the longest pause after repeated throttling. It must be far shorter than the fifteen minutes for which an
@@ -48,13 +46,16 @@ pub struct Schedule {
     due: Instant,
     /// No request may be sent before this time, because the last one failed.
     not_before: Instant,
+    /// The longest pause for a quiet shard, unless `least` is longer.
+    quiet: Duration,
 }
 
 impl Schedule {
     /// Creates the schedule of a shard. The pause after an answer is at least `least`. The first request is due at
     /// once.
-    pub fn new(now: Instant, least: Duration) -> Self {
+    pub fn new(now: Instant, least: Duration, quiet: Duration) -> Self {
         Self {
+            quiet,
             least,
             backoff: Duration::ZERO,
             backoff_changed: now,
@@ -89,7 +90,7 @@ impl Schedule {
         self.pause = match size {
             PageSize::Plenty => Duration::ZERO,
             PageSize::Some => SOON,
-            PageSize::Nothing => (self.pause.max(SOON) * 2).min(QUIET),
+            PageSize::Nothing => (self.pause.max(SOON) * 2).min(self.quiet),
         };
         self.answered = Some(now);
         self.due = now + self.pause.max(self.min_pause());
@@ -121,6 +122,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
+    const QUIET: Duration = Duration::from_secs(1);
+
     fn pauses(schedule: &mut Schedule, now: &mut Instant, size: PageSize, times: usize) -> Vec<u128> {
         let mut pauses = Vec::new();
         for _ in 0..times {
@@ -134,7 +137,7 @@ mod tests {
     #[test]
     fn quiet_shard_is_polled_less_often_than_a_busy_one() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(1));
+        let mut schedule = Schedule::new(now, Duration::from_millis(1), QUIET);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Nothing, 6), [100, 200, 400, 800, 1000, 1000]);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Some, 2), [50, 50]);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Plenty, 2), [1, 1]);
@@ -144,13 +147,13 @@ mod tests {
     #[test]
     fn shards_are_never_polled_faster_than_configured() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(250));
+        let mut schedule = Schedule::new(now, Duration::from_millis(250), QUIET);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Plenty, 2), [250, 250]);
         schedule.answered(now, PageSize::Nothing);
         assert_eq!(schedule.due_for(now) - now, Duration::from_millis(250));
         schedule.renewed(now);
         assert_eq!(schedule.due() - now, Duration::from_millis(250));
-        let mut seldom = Schedule::new(now, Duration::from_secs(10));
+        let mut seldom = Schedule::new(now, Duration::from_secs(10), QUIET);
         assert_eq!(pauses(&mut seldom, &mut now, PageSize::Some, 1), [10_000]);
         seldom.throttled(now);
         seldom.failed(now, 9);
@@ -160,7 +163,7 @@ mod tests {
     #[test]
     fn throttling_slows_polling_for_minutes() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50));
+        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
         for expected in [200, 400, 800, 1600, 3200, 5000, 5000] {
             schedule.throttled(now);
             assert_eq!((schedule.due() - now).as_millis(), expected);
@@ -179,7 +182,7 @@ mod tests {
     #[test]
     fn failures_back_off_until_the_next_answer() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50));
+        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
         for (times, expected) in (1..).zip([200, 400, 800, 1600, 3200, 5000]) {
             schedule.failed(now, times);
             assert_eq!((schedule.due() - now).as_millis(), expected);
@@ -190,7 +193,7 @@ mod tests {
     #[test]
     fn waiter_does_not_speed_up_a_throttled_shard() {
         let begun = Instant::now();
-        let mut schedule = Schedule::new(begun, Duration::from_millis(50));
+        let mut schedule = Schedule::new(begun, Duration::from_millis(50), QUIET);
         schedule.answered(begun, PageSize::Nothing);
         let mut now = begun;
         let mut asked = 0;
@@ -207,7 +210,7 @@ mod tests {
     #[test]
     fn waiter_makes_a_quiet_shard_due_sooner() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50));
+        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
         assert_eq!(schedule.due_for(now), now);
         pauses(&mut schedule, &mut now, PageSize::Nothing, 8);
         schedule.answered(now, PageSize::Nothing);

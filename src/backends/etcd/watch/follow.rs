@@ -36,9 +36,8 @@ use crate::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
 use crate::pool::Pool;
 use crate::source::Fut;
 use crate::telemetry::{self, names};
+use crate::timing::Timing;
 
-/// LIMIT: how long the task tries to open another watch before it tells the consumer that the cluster does not answer.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often overdue leases are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
 /// LIMIT: how long a slow consumer may block the watch. After that, the task reopens the watch, or fails if the stream
@@ -104,7 +103,7 @@ impl Follower {
             partition: position::partition(link.live.cluster),
             table: Arc::default(),
             ahead: ReadAhead::new(now),
-            health: Health::new(now, cursor, link.answering, link.reaching),
+            health: Health::new(now, cursor, link.answering, link.reaching, &reader.cluster.options().timing),
             link,
             newest: 0,
             target: shared.target(),
@@ -287,6 +286,10 @@ impl Follower {
         }
     }
 
+    fn timing(&self) -> &Timing {
+        &self.reader.cluster.options().timing
+    }
+
     /// Opens another watch, at another peer if there is one.
     async fn reconnect(&mut self, why: &Error) -> Result<()> {
         telemetry::watch_lost(&self.reader.cluster.options().stream, why);
@@ -302,12 +305,12 @@ impl Follower {
                     self.refresh.due.all(Instant::now());
                     self.shared.set_watch_warning(link.watch_warning.clone());
                     let now = Instant::now();
-                    self.health = Health::new(now, cursor, link.answering, link.reaching);
+                    self.health = Health::new(now, cursor, link.answering, link.reaching, self.timing());
                     self.health.raise_target(now, *self.target.borrow());
                     self.link = link;
                     return Ok(());
                 }
-                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < RECONNECT_TIMEOUT => {
+                Err(error) if error.fault() == Fault::Transient && begun.elapsed() < self.timing().limits.rewatch() => {
                     if self.out.is_closed() {
                         return Err(Error::stopped());
                     }
@@ -326,7 +329,7 @@ impl Follower {
             kv.map(|kv| kv.lease)
         };
         let leases: BTreeSet<i64> = events.iter().filter_map(leased).collect();
-        let ends = self.reader.leases.ends_within(&leases, RECONNECT_TIMEOUT).await?;
+        let ends = self.reader.leases.ends_within(&leases, self.timing().limits.rewatch()).await?;
         let (now, at) = (Instant::now(), lease::wall()?);
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);

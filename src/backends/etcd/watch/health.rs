@@ -6,14 +6,11 @@
 
 use tokio::time::Instant;
 
+use crate::timing::Timing;
 use std::time::Duration;
 
-/// How long a watch may be silent before the task requests its progress.
-const QUIET: Duration = Duration::from_secs(3);
 /// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.
 const POLL_BEHIND: Duration = Duration::from_millis(100);
-/// LIMIT: after this time without an answer or without progress, a watch counts as dead. An election takes seconds.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the task must do next with its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,13 +39,19 @@ pub struct Health {
     target: i64,
     /// When the watch fell behind, or last advanced while it was behind.
     behind: Option<Instant>,
+    /// How long the watch may be silent before the task requests its progress.
+    quiet: Duration,
+    /// After this time without an answer or without progress, the watch counts as dead.
+    timeout: Duration,
 }
 
 impl Health {
     /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
     /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
-    pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool) -> Self {
+    pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool, timing: &Timing) -> Self {
         Self {
+            quiet: timing.periods.quiet_watch,
+            timeout: timing.limits.watch,
             answers,
             reaches,
             last_answer: now,
@@ -96,15 +99,15 @@ impl Health {
 
     /// Returns what the task must do next.
     pub fn next_action(&self, now: Instant) -> Action {
-        if self.answers && self.unanswered_since.is_some_and(|since| now >= since + PROGRESS_TIMEOUT) {
+        if self.answers && self.unanswered_since.is_some_and(|since| now >= since + self.timeout) {
             return Action::GiveUp("the watch no longer answers");
         }
-        if self.reaches && self.behind.is_some_and(|since| now >= since + PROGRESS_TIMEOUT) {
+        if self.reaches && self.behind.is_some_and(|since| now >= since + self.timeout) {
             return Action::GiveUp("the watch no longer advances, although the cluster does");
         }
         let hurry = self.behind.filter(|_| self.reaches);
-        let pause = if hurry.is_some() { POLL_BEHIND } else { QUIET };
-        let quiet = hurry.unwrap_or(self.last_answer + QUIET);
+        let pause = if hurry.is_some() { POLL_BEHIND } else { self.quiet };
+        let quiet = hurry.unwrap_or(self.last_answer + self.quiet);
         let due = self.asked.map_or(quiet, |asked| quiet.max(asked + pause));
         if due <= now { Action::Ask } else { Action::Wait(due) }
     }
@@ -114,6 +117,9 @@ impl Health {
 mod tests {
     use super::*;
 
+    const QUIET: Duration = Duration::from_secs(3);
+    const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
     fn after(begin: Instant, millis: u64) -> Instant {
         begin + Duration::from_millis(millis)
     }
@@ -121,7 +127,7 @@ mod tests {
     #[test]
     fn quiet_watch_is_kept_while_it_answers() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true);
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
         assert_eq!(health.next_action(begin), Action::Wait(begin + QUIET));
         let mut now = begin;
         for _ in 0..100 {
@@ -137,7 +143,7 @@ mod tests {
     #[test]
     fn watch_without_answers_is_given_up() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true);
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
         let asked = begin + QUIET;
         health.asked(asked);
         let again = asked + QUIET;
@@ -147,7 +153,7 @@ mod tests {
             matches!(health.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
             "the time must run from the first request"
         );
-        let mut old = Health::new(begin, 5, false, true);
+        let mut old = Health::new(begin, 5, false, true, &Timing::default());
         old.asked(asked);
         assert!(
             !matches!(old.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
@@ -158,7 +164,7 @@ mod tests {
     #[test]
     fn watch_that_stops_before_an_expected_revision_is_given_up() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, false, true);
+        let mut health = Health::new(begin, 5, false, true, &Timing::default());
         health.raise_target(begin, 5);
         assert!(!health.is_behind());
         health.raise_target(begin, 9);
@@ -180,7 +186,7 @@ mod tests {
     #[test]
     fn watch_is_kept_if_it_need_not_reach_the_revision() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, false);
+        let mut health = Health::new(begin, 5, true, false, &Timing::default());
         health.raise_target(begin, 9);
         health.on_answer(after(begin, 9_000), 5);
         assert!(matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::Wait(_)));
@@ -189,7 +195,7 @@ mod tests {
     #[test]
     fn silence_during_a_pause_does_not_count() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true);
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
         health.raise_target(begin, 9);
         health.asked(begin);
         let late = begin + 3 * PROGRESS_TIMEOUT;

@@ -4,8 +4,6 @@
 //! every revision brings an event. Then the stream needs no progress notifications, and notices if the server leaves
 //! out a revision.
 
-use std::time::Duration;
-
 use etcd_client::proto::PbWatchResponse;
 use etcd_client::{WatchOptions, WatchRequestSender, WatchResponseStream};
 use tokio::time::timeout;
@@ -17,9 +15,6 @@ use crate::backends::etcd::fault::{Cause, cause, fault, timed_out};
 use crate::backends::etcd::read::Reader;
 use crate::error::{Error, Result};
 use crate::source::Fut;
-
-/// LIMIT: how long a member may take to open a watch. If it has a leader, it needs milliseconds.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Link {
     pub(super) live: Connection,
@@ -106,8 +101,9 @@ impl Link {
             false => (reader.keys.first(b""), options.with_range(reader.keys.end(b""))),
         };
         let mut client = live.client.watch_client().max_decoding_message_size(MAX_ANSWER);
-        let no_answer = |_| timed_out(&live.at(ATTEMPT), OPEN_TIMEOUT);
-        let made = match timeout(OPEN_TIMEOUT, client.watch(key, Some(options))).await.map_err(no_answer)? {
+        let limit = reader.cluster.options().timing.limits.watch;
+        let no_answer = |_| timed_out(&live.at(ATTEMPT), limit);
+        let made = match timeout(limit, client.watch(key, Some(options))).await.map_err(no_answer)? {
             Ok(stream) => stream,
             Err(error) if matches!(cause(&error), Cause::Denied | Cause::TokenExpired) => {
                 return Ok(Err("etcdserver: permission denied".into()));
@@ -129,7 +125,7 @@ impl Link {
             watch_warning: None,
         };
         loop {
-            let answer = timeout(OPEN_TIMEOUT, link.next()).await.map_err(no_answer)??;
+            let answer = timeout(limit, link.next()).await.map_err(no_answer)??;
             match link.assembler.take(answer)? {
                 Update::Created => return Ok(Ok(Box::new(link))),
                 Update::Refused(why) => return Ok(Err(why)),

@@ -7,7 +7,6 @@
 //! second attempt, because it could send the password unencrypted.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio_postgres::Client;
 
@@ -23,10 +22,8 @@ use crate::backends::postgres::conn::tls::TlsSetup;
 use crate::backends::postgres::conn::{passfile, service, token};
 use crate::backends::postgres::options::{AuthMode, Options};
 use crate::error::{Error, Fault, Result};
+use crate::timing::Limits;
 use crate::yaml::Secret;
-
-/// LIMIT: timeout for one attempt, login included, if the connection string has none; libpq would wait forever.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
@@ -39,6 +36,7 @@ struct Inner {
     /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
     configured: Option<Secret>,
     spare: Spare<Client>,
+    limits: Limits,
 }
 
 impl Endpoint {
@@ -54,24 +52,36 @@ impl Endpoint {
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
         let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
-        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.stream, configured))
+        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.stream, configured, options.timing.limits))
     }
 
     /// Creates an endpoint from a parsed connection string.
     pub fn from_info(info: ConnInfo, auth: AuthMode, stream: &str) -> Self {
-        Self::build(info, auth, stream, None)
+        Self::build(info, auth, stream, None, Limits::default())
     }
 
-    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<Secret>) -> Self {
+    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<Secret>, limits: Limits) -> Self {
         let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
-        Self(Arc::new(Inner { info, auth, application_name, configured, spare: Spare::default() }))
+        Self(Arc::new(Inner { info, auth, limits, application_name, configured, spare: Spare::default() }))
+    }
+
+    /// Returns how long the server may take to answer.
+    pub fn limits(&self) -> &Limits {
+        &self.0.limits
     }
 
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
         let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
         let (application_name, configured) = (self.0.application_name.clone(), self.0.configured.clone());
-        Self(Arc::new(Inner { info, auth: self.0.auth, application_name, configured, spare: Spare::default() }))
+        Self(Arc::new(Inner {
+            info,
+            auth: self.0.auth,
+            limits: self.0.limits,
+            application_name,
+            configured,
+            spare: Spare::default(),
+        }))
     }
 
     /// Returns the parsed connection string.
@@ -155,7 +165,7 @@ impl Endpoint {
         wanted_kind: TargetSession,
         tls: Option<&TlsSetup>,
     ) -> Result<L::Conn, Failure> {
-        let limit = self.0.info.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+        let limit = self.0.info.connect_timeout.unwrap_or(self.0.limits.login);
         let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
         let found = tokio::time::timeout(limit, dial::addresses(target)).await.map_err(|_| late())??;
         let mut last = dial::unreachable(target, "its host name resolves to no address");

@@ -8,8 +8,6 @@
 //! touch heartbeat rows. Each epoch has its own row, so a claim *adds* a row and need not update the previous owner's.
 //! The previous owner may keep updating its row, but readers use only the row of the lane's current epoch.
 
-use std::time::Duration;
-
 use tokio::sync::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
@@ -18,11 +16,6 @@ use crate::backends::postgres::conn::{Session, translate};
 use crate::backends::postgres::writer::destination::Destination;
 use crate::error::Result;
 use crate::model::StreamId;
-
-/// LIMIT: timeout for sending a heartbeat. A heartbeat that takes longer is useless.
-const TIMEOUT: Duration = Duration::from_secs(2);
-const SESSION: Session =
-    Session { statement: Some(TIMEOUT), lock: Some(TIMEOUT), idle_in_transaction: Some(TIMEOUT), read_only: false };
 
 /// Makes heartbeats wait for neither the disk nor a synchronous standby, because a lost heartbeat does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";
@@ -52,7 +45,9 @@ impl Heartbeats {
         let client = match held.take().filter(|client| !client.is_closed()) {
             Some(client) => client,
             None => {
-                let client = destination.endpoint.session(&SESSION).await?;
+                let limit = Some(destination.endpoint.limits().keepalive);
+                let session = Session { statement: limit, lock: limit, idle_in_transaction: limit, read_only: false };
+                let client = destination.endpoint.session(&session).await?;
                 client.batch_execute(SETTINGS).await.map_err(broken)?;
                 client
             }

@@ -25,8 +25,6 @@ use crate::backends::postgres::rowcodec::Value;
 use crate::backends::postgres::shape::Shape;
 use crate::backends::postgres::wire::Lsn;
 
-/// LIMIT: how often the task reads the sequences. Each reading costs the source four short queries.
-const INTERVAL: Duration = Duration::from_secs(2);
 /// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is the source's advance between the
 /// last two readings, multiplied by this factor, but at least [`MIN_STEPS`] steps.
 const MARGIN_INTERVALS: i64 = 2;
@@ -131,7 +129,11 @@ pub(super) struct Reading {
 pub(super) type LatestReading = Arc<Mutex<Option<(Lsn, Vec<Reading>)>>>;
 
 /// Starts the task that reads the sequences until it is aborted.
-pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestReading) -> JoinHandle<()> {
+pub(super) fn spawn_reader(
+    definitions: Arc<dyn Definitions>,
+    reading: LatestReading,
+    every: Duration,
+) -> JoinHandle<()> {
     tokio::spawn(async move {
         let (mut drawn, mut warned, mut failing) = (LastValues::default(), BTreeSet::new(), false);
         loop {
@@ -153,7 +155,7 @@ pub(super) fn spawn_reader(definitions: Arc<dyn Definitions>, reading: LatestRea
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(every).await;
         }
     })
 }

@@ -177,8 +177,8 @@ impl PostgresSource {
         let publication = (self.options.publication(), self.options.manage_publication);
         let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));
         let (position, state_dir) = (from.get(&partition).clone(), self.options.state_dir.clone());
-        let with_sequences = self.options.layout == Layout::Raw;
-        PostgresTail::new(link, partition, &position, pool.clone(), definitions, with_sequences, state_dir)
+        let sequences_every = (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
+        PostgresTail::new(link, partition, &position, pool.clone(), definitions, sequences_every, state_dir)
     }
 
     async fn withdraw_keyless(&self, client: &Client) -> Result<()> {

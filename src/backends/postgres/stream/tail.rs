@@ -89,11 +89,11 @@ impl PostgresTail {
         from: &Position,
         pool: Pool,
         definitions: Arc<dyn Definitions>,
-        with_sequences: bool,
+        sequences_every: Option<Duration>,
         state_dir: PathBuf,
     ) -> Result<Self> {
         let sequences = LatestReading::default();
-        let reader = with_sequences.then(|| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences)));
+        let reader = sequences_every.map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
         Ok(Self {
             link,
             assembler: Assembler::new(partition.clone(), from)?,

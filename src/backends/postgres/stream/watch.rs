@@ -37,19 +37,16 @@ use crate::backends::postgres::wire::Lsn;
 use crate::error::{Error, Fault, Result};
 use crate::telemetry::names;
 
-/// LIMIT: how often the task checks the slot, with one short query. At 1 GB/s of log, the slot can exceed its limit by
-/// 10 GB.
-const INTERVAL: Duration = Duration::from_secs(10);
-/// LIMIT: how often the task checks whether its database session has ended, the first sign of a server shutdown. The
-/// shutdown waits at most this long for the task to notice. The check sends nothing to the server.
-const TICK: Duration = Duration::from_millis(500);
+/// LIMIT: how often in each period the task checks whether its session has ended, the first sign of a server shutdown.
+/// So the shutdown waits at most half a second for the task to notice. The check sends nothing to the server.
+const TICKS: u32 = 20;
 /// LIMIT: every third check of the slot also reads the catalog, so a new table is noticed within a minute.
 const ROUNDS_PER_TABLE_CHECK: u32 = 3;
-/// LIMIT: the task checks the publication every fourth [`TICK`], so every two seconds. Each check costs two queries.
+/// LIMIT: the task checks the publication at every fourth tick, so every two seconds. Each check costs two queries.
 const TICKS_PER_PUBLICATION_CHECK: u32 = 4;
 /// LIMIT: how long the task waits for open transactions to end before it adds a new table to the stream. If they take
 /// longer, the stream continues without that table. During this wait the task does not check the slot.
-const PIN_WAIT: Duration = INTERVAL;
+const PIN_WAIT: Duration = Duration::from_secs(10);
 /// LIMIT: how many times to try to drop the slot, and the pause between two tries. The server refuses while our own
 /// connection uses the slot, normally for less than a second. If the server does not notice that the connection has
 /// ended, it frees the slot after its wal_sender_timeout, and a later check drops the slot.
@@ -213,9 +210,10 @@ async fn run(shared: Arc<Shared>) {
 /// Returns early if the session has ended, because the server may be shutting down. Such a server first ends all
 /// sessions, and then waits for the stream.
 async fn wait_for_next_check(shared: &Shared, held: &mut Option<Client>, published: &mut Option<String>) {
-    let next = tokio::time::Instant::now() + INTERVAL;
+    let period = shared.options.timing.periods.slot;
+    let next = tokio::time::Instant::now() + period;
     for tick in 1.. {
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(period / TICKS).await;
         if held.take_if(|client| client.is_closed()).is_some() || tokio::time::Instant::now() >= next {
             return;
         }
