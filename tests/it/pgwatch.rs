@@ -88,10 +88,14 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     let pinned = site.source.pin().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     let oldest = site.sql("select pg_walfile_name(restart_lsn) from pg_replication_slots");
-    site.write(64);
-    let written = Instant::now();
     // The test keeps the batches, so the last call waits for a credit that is never returned.
     let mut held = Vec::new();
+    site.write(1);
+    while site.pool.free() > 0 {
+        held.push(tokio::time::timeout(PATIENCE, tail.next()).await.expect("each batch arrives in time").unwrap());
+    }
+    site.write(64);
+    let written = Instant::now();
     let error = loop {
         match tokio::time::timeout(PATIENCE, tail.next()).await.expect("the stream must end in time") {
             Ok(batch) => held.push(batch),
