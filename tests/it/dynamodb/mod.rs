@@ -1,9 +1,10 @@
-//! DynamoDB: the backend against DynamoDB Local, and the simulator as independent clients see it.
+//! DynamoDB: the backend against a server, and the simulator as independent clients see it.
 
 mod access;
 mod contracts;
 mod copying;
 mod faults;
+mod known_faults;
 mod lanes;
 mod raw;
 mod reading;
