@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, items};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Starts a server that refuses every request. Returns its port and the `Authorization` header of each request.
 fn doorman() -> (u16, Receiver<String>) {

@@ -5,20 +5,11 @@ use std::sync::Arc;
 use driftless::backends::dynamodb::{Access, DynamoSink, DynamoSource, DynamoStore, Role};
 
 use crate::conformance::{Rig, stream};
-use crate::support::boto::{Dynamo, name, server, simulated, value};
+use crate::support::boto::{name, server, value};
 
 async fn rig() -> Rig {
-    at(tokio::task::spawn_blocking(server).await.unwrap()).await
-}
-
-async fn at(server: &'static Dynamo) -> Rig {
-    let (table, copy) = (name("contracts"), name("copied"));
-    let (from, to) = tokio::task::spawn_blocking(move || {
-        server.teleport(&table);
-        (table, copy)
-    })
-    .await
-    .unwrap();
+    let (server, from, to) = (server(), name("contracts"), name("copied"));
+    server.teleport(&from);
     let access = Access::new(&server.options(Role::Source, &from));
     let copied = Access::new(&server.options(Role::Sink, &to));
     Rig {
@@ -42,18 +33,3 @@ async fn at(server: &'static Dynamo) -> Rig {
 conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
     body_roundtrips_bit_for_bit);
 conformance!(@sink rig);
-
-/// The same tests against the simulator.
-mod simulator {
-    use super::*;
-
-    async fn rig() -> Rig {
-        static SERVER: std::sync::OnceLock<&Dynamo> = std::sync::OnceLock::new();
-        let server = || *SERVER.get_or_init(|| simulated(&serde_json::json!({})));
-        at(tokio::task::spawn_blocking(server).await.unwrap()).await
-    }
-
-    conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
-        body_roundtrips_bit_for_bit);
-    conformance!(@sink rig);
-}

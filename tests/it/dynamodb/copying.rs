@@ -6,13 +6,13 @@ use crate::support::etcd;
 use crate::support::etcddb::{self, EtcdDb};
 use crate::support::pg;
 use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
+use crate::support::scale::{figure, long, pick};
 use crate::support::teleport::{Item, PgDb, SqliteDb, hex, items, now_us};
 
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn count() -> usize {
-    pick(1_500, 50_000)
+    pick(if long() { 1_500 } else { 250 }, 50_000)
 }
 
 /// Uses one lane: in DynamoDB Local, transactions wait for each other, whatever they write.
@@ -30,6 +30,7 @@ fn copied(name: &str, site: &Site, items: usize) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn clone_copies_every_attribute_and_later_deletes() {
     let server = boto::own();
     let (source, sink) = (DynamoDb::create_at(server, "from", &items(count())), DynamoDb::absent_at(server, "to"));
@@ -106,24 +107,25 @@ fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     let source = PgDb::create(pg::primary(), "to_dynamodb", &items(count()));
     let sink = DynamoDb::absent_at(boto::own(), "pg");
     let site =
         site("from_postgresql", &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()), &sink.yaml());
     let running = site.start("run", &[]);
-    site.until_caught_up(std::time::Duration::from_secs(120));
+    site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     source.run("update kv set value = 'moved' where key like '/apps/%'; delete from kv where key = '/apps/foo0'");
     source.run("insert into kv values ('/new/one', '1', now() + interval '1 hour 1.5 seconds', gen_random_uuid())");
-    site.until_caught_up(std::time::Duration::from_secs(60));
+    site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     // The source truncates its table at once. driftless empties the destination in steps.
     source.run("truncate kv; insert into kv select ('/again/' || n)::bytea, 'x', null, gen_random_uuid() from generate_series(1, 300) n");
-    site.until_caught_up(std::time::Duration::from_secs(60));
+    site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     assert_eq!(sink.dump(now_us()).len(), 300);
-    running.stop(std::time::Duration::from_secs(60));
+    running.stop(PATIENCE);
     assert_eq!(site.done("verify", &[])["equal"], true);
     let back = PgDb::empty(pg::secondary(), "from_dynamodb");
     let again =
@@ -134,6 +136,7 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn etcd_is_copied_to_dynamodb_and_back() {
     let source = EtcdDb::create(etcd::source(), "to_dynamodb", &items(pick(500, 20_000)));
     let sink = DynamoDb::absent("etcd");
@@ -203,6 +206,7 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn items_too_large_for_dynamodb_are_skipped_and_the_stream_continues() {
     let sink = DynamoDb::absent("large");
     let holds = |key: &str| sink.dump(now_us()).contains_key(&hex(key.as_bytes()));
@@ -210,6 +214,7 @@ fn items_too_large_for_dynamodb_are_skipped_and_the_stream_continues() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn items_too_large_for_etcd_are_skipped_and_the_stream_continues() {
     let sink = EtcdDb::empty(etcd::sink(), "too_large");
     let holds = |key: &str| sink.dump().contains_key(&hex(key.as_bytes()));

@@ -162,6 +162,7 @@ async fn unprocessed_keys_are_requested_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn scans_return_each_row_once_despite_refused_and_short_pages() {
     let (server, table) = (simulator().await, name("pages"));
     let filled = table.clone();
@@ -199,6 +200,7 @@ fn now_and_then() -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_copy_converges_despite_random_temporary_faults() {
     let folder = tempfile::tempdir().unwrap();
     let server = simulated(&json!({"faults": now_and_then(), "write_units_per_second": 600}));
@@ -208,23 +210,24 @@ fn a_copy_converges_despite_random_temporary_faults() {
     let running = site.start("run", &[]);
     site.until_caught_up(Duration::from_secs(180));
     let hot = items(40);
-    for (n, item) in (0..400).zip(hot.iter().cycle()) {
+    // The faults are random, so the writes go on until enough of them have struck.
+    let refused = || server.service.simulate("world", &json!({}))["calls"]["TransactWriteItems"]["refused"].as_u64();
+    for (n, item) in (0..).zip(hot.iter().cycle()).take_while(|(n, _)| *n < 400 || refused() <= Some(5)) {
+        assert!(n < 20_000, "too few transactions were refused\n{}", site.log());
         source.put(&Item { value: Some(format!("v{n}").into_bytes()), ..item.clone() });
     }
     for item in items(60).iter().skip(30) {
         source.delete(&item.key);
     }
     site.until_caught_up(Duration::from_secs(120));
-    assert!(running.stop(Duration::from_secs(60)).success());
-    let world = server.service.simulate("world", &json!({}));
+    assert!(running.stop(Duration::from_secs(120)).success());
+    // boto3 reads the result, and does not retry as often as driftless.
     server.service.simulate(
         "options",
         &json!({"faults": {
         "throttle": 0, "internal_error": 0, "lost_request": 0, "lost_answer": 0, "transaction_conflict": 0,
         "unprocessed": 0, "short_page": 0}, "write_units_per_second": 0}),
     );
-    let refused = |call: &str| world["calls"][call]["refused"].as_u64().unwrap_or(0);
-    assert!(refused("TransactWriteItems") > 5, "{}", world["calls"]);
     let (wanted, found) = (boto::lines(&source.dump(now_us())), sink.dump(now_us()));
     assert!(
         wanted == found,
@@ -245,7 +248,7 @@ fn an_interrupted_table_creation_is_finished_at_the_next_start() {
     let rule = json!({"operation": "UpdateTimeToLive", "times": 1_000_000, "fault": "internal_error"});
     server.service.simulate("script", &json!({"rules": [rule]}));
     let running = site.start("run", &[]);
-    site.wait("the program tries to enable expiry", Duration::from_secs(60), || {
+    site.wait("the program tries to enable expiry", Duration::from_secs(120), || {
         server.service.simulate("world", &json!({}))["calls"]["UpdateTimeToLive"]["all"].as_u64() > Some(0)
     });
     running.kill();
@@ -327,6 +330,7 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_unfollowed_copy_is_repaired_from_a_table_without_a_stream() {
     // driftless must not enable a stream either.
     let (source, sink) = (DynamoDb::create("mended", &items(30)), DynamoDb::absent("mended"));

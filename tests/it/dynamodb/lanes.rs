@@ -65,6 +65,7 @@ fn records(sink: &DynamoDb) -> usize {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
     let folder = tempfile::tempdir().unwrap();
     let server = simulated(&json!({"get_records_per_second": 0}));
@@ -130,6 +131,7 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_stream_keeps_its_lane_count_with_lanes_auto() {
     let source = DynamoDb::create("auto-lanes", &items(30));
     for (begun, has) in [("lanes: 3\n", 3), ("", 4)] {

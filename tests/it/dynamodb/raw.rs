@@ -147,6 +147,7 @@ fn site_at(server: &Dynamo, hint: &str, from: &str, to: &str) -> Site {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn the_audit_table_is_copied_with_its_index_and_its_expiry() {
     let (from, to) = (name("events"), name("events"));
     audit(&from);
@@ -350,14 +351,8 @@ async fn commit_limits_shrink_after_the_table_was_created() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_segmented_scan_resumes_after_any_row_without_repeats() {
     let table = name("events");
-    let all = tokio::task::spawn_blocking({
-        let table = table.clone();
-        move || {
-            audit(&table);
-            put(&table, &(0..400).map(event).collect::<Vec<_>>());
-        }
-    });
-    all.await.unwrap();
+    audit(&table);
+    put(&table, &(0..pick(100, 400)).map(event).collect::<Vec<_>>());
     let mut options = server().options(Role::Source, &table);
     options.layout = Layout::Raw;
     let mut seen = std::collections::BTreeSet::new();
@@ -379,5 +374,5 @@ async fn a_segmented_scan_resumes_after_any_row_without_repeats() {
             }
         }
     }
-    assert_eq!(seen.len(), 400);
+    assert_eq!(seen.len(), pick(100, 400));
 }

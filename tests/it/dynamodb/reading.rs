@@ -36,6 +36,7 @@ async fn calls(server: &'static Dynamo, call: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_page_takes_at_most_two_queries() {
     const BYTES: usize = 128 << 10;
     let (server, store) = filled("pages").await;
@@ -54,6 +55,7 @@ async fn a_page_takes_at_most_two_queries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn adjacent_small_items_are_read_by_query_and_scattered_ones_by_key() {
     let (server, store) = filled("together").await;
     let table = store.tables().await.unwrap().remove(0);

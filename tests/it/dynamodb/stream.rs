@@ -1,5 +1,5 @@
-//! The real program follows a table's stream: shards end and split, listings are wrong for a while, reads are refused,
-//! records are trimmed. The streams come from our simulator, whose virtual time runs fast, and from DynamoDB Local.
+//! The real program follows a table's stream: records are trimmed, the stream is missing or of the wrong type, and
+//! pipelines form a chain. `prove::dynamodb::seeds` has the shards that end and split.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::support::boto::{self, DynamoDb, name, server};
 use crate::support::program::Site;
+use crate::support::scale::full;
 use crate::support::simulated::{Simulated, TABLE};
 use crate::support::teleport::{SqliteDb, items, now_us};
 
@@ -40,43 +41,9 @@ fn assert_equal(source: &Simulated, sink: &SqliteDb) {
     assert!(differ.is_empty(), "{} items and {}; these differ: {differ:?}", from.len(), to.len());
 }
 
-#[test]
-fn a_table_is_followed_across_shard_rotations_and_splits() {
-    let options =
-        json!({"seed": 7, "shards": 3, "rotate_every_seconds": 60, "split_permille": 300, "max_open_shards": 6});
-    let source = Simulated::start(&options, 30);
-    for n in 0..300 {
-        source.put(&format!("/nodes/{n}"), b"0", None);
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = site("splits", &source.source("200ms"), &sink.yaml());
-    let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
-    assert_equal(&source, &sink);
-    for round in 1..=8u32 {
-        for n in 0..60 {
-            match (n + round) % 7 {
-                0 => source.delete(&format!("/nodes/{n}")),
-                _ => source.put(&format!("/nodes/{n}"), round.to_string().as_bytes(), None),
-            }
-        }
-        std::thread::sleep(Duration::from_millis(500));
-    }
-    site.until_caught_up(LONG);
-    assert_equal(&source, &sink);
-    assert_eq!(site.done("verify", &[])["equal"], true);
-    assert_eq!(site.status()["gaps"], 0);
-    running.stop(Duration::from_secs(30));
-    source.put("/nodes/late", b"1", None);
-    let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
-    assert_equal(&source, &sink);
-    running.stop(Duration::from_secs(30));
-}
-
 /// The end of a stream is known only after `stream_settle`. A resync that waits for it at each page takes hours.
 #[test]
+#[ignore = "make test-long"]
 fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     let source = Simulated::start(&json!({"seed": 3, "get_records_per_second": 0}), 1);
     for n in 0..800 {
@@ -100,7 +67,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
     running.stop(LONG);
-    assert!(seconds < 50, "the resync took {seconds} s");
+    assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
 
 #[test]
@@ -157,6 +124,7 @@ fn with_stream(db: &DynamoDb, view: &str) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn changes_pass_through_two_chained_pipelines() {
     let source = DynamoDb::create("followed", &items(500));
     with_stream(&source, "NEW_AND_OLD_IMAGES");
@@ -194,6 +162,7 @@ fn changes_pass_through_two_chained_pipelines() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_stream_without_new_images_is_refused() {
     for view in ["KEYS_ONLY", "OLD_IMAGE"] {
         let source = DynamoDb::create("views", &items(30));

@@ -1,5 +1,5 @@
 //! `make prove PROVE=6.6`: copies and changes tables with every attribute type, every pair of key types, indexes and
-//! settings. boto3 must show equal tables, both in DynamoDB Local and in the simulator.
+//! settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
 
 use std::sync::Arc;
 
@@ -12,14 +12,15 @@ use serde_json::{Value, json};
 
 use super::raw::{everything, put_at, sorted_at};
 use super::writing::blocking;
-use crate::support::boto::{Dynamo, bytes, name, server, simulated};
+use crate::support::boto::{Dynamo, bytes, is_local, name, server, simulated};
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
 
 const KINDS: [&str; 3] = ["S", "N", "B"];
 
 fn servers() -> Vec<(&'static str, &'static Dynamo)> {
-    vec![("DynamoDB Local", server()), ("simulator", simulated(&json!({})))]
+    let local = is_local().then(|| ("DynamoDB Local", server()));
+    local.into_iter().chain([("simulator", simulated(&json!({})))]).collect()
 }
 
 /// Keys of one type, unusual ones included, with at most `longest` bytes.
@@ -117,6 +118,7 @@ fn raw_site(server: &Dynamo, hint: &str, from: &str, to: &str) -> Site {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn copies_match_for_every_pair_of_key_types() {
     let mut figures = Vec::new();
     for (at, server) in servers() {

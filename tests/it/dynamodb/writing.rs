@@ -46,8 +46,9 @@ pub fn commit(number: u64, rows: &[(Op, &str, Vec<u8>)]) -> Arc<Commit> {
     Arc::new(Commit { number, changes, forget: vec![], upto })
 }
 
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.unwrap()
+/// Runs blocking work on the test's own thread, to which [`server`] belongs.
+pub async fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    tokio::task::block_in_place(work)
 }
 
 async fn paths(table: &str) -> Vec<String> {

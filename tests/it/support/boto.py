@@ -1,13 +1,16 @@
-# Makes calls of a boto3 client: one JSON line for each request and response. Bytes are {"bytes": "<base64>"}.
-import base64, json, sys
+# Makes calls of boto3 clients: one JSON line for each request and response. Bytes are {"bytes": "<base64>"}.
+import base64, functools, json, sys
 
 import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-client = boto3.client(
-    sys.argv[2], endpoint_url=sys.argv[1], region_name="us-east-1", aws_access_key_id="test",
-    aws_secret_access_key="planted-aws-secret", config=Config(retries={"max_attempts": 5}))
+
+@functools.lru_cache(maxsize=32)
+def client(service, url):
+    return boto3.client(
+        service, endpoint_url=url, region_name="us-east-1", aws_access_key_id="test",
+        aws_secret_access_key="planted-aws-secret", config=Config(retries={"max_attempts": 5}))
 
 
 def inward(value):
@@ -31,7 +34,8 @@ def outward(value):
 for line in sys.stdin:
     wanted = json.loads(line)
     try:
-        said = {"answer": outward(getattr(client, wanted["call"])(**inward(wanted["with"])))}
+        call = getattr(client(wanted["service"], wanted["url"]), wanted["call"])
+        said = {"answer": outward(call(**inward(wanted["with"])))}
     except ClientError as error:
         said = {"error": error.response["Error"]["Code"] + ": " + error.response["Error"]["Message"]}
     print(json.dumps(said), flush=True)

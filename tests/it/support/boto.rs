@@ -1,15 +1,15 @@
-//! DynamoDB Local, AWS' own emulator, and boto3 as a client that shares no code with driftless.
+//! A DynamoDB server, and boto3 as a client that shares no code with driftless.
 //!
 //! Tests write and read tables through boto3 only: `boto.py` beside this file runs any client call that it is given.
-//! With `DYNAMODB_LOCAL=off` the simulator replaces DynamoDB Local. Tests that compare the two then fail, and `make
-//! test` skips them.
+//! The server is our simulator in `make test`. In `make test-long` it is DynamoDB Local, AWS' own emulator, unless
+//! `DYNAMODB_LOCAL=off`. Tests that cannot do without DynamoDB Local are in modules named `local`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -28,9 +28,17 @@ pub struct Dynamo {
     boto: Boto,
 }
 
-/// A boto3 client in its own process, which makes one call at a time.
-pub struct Boto(Mutex<Caller>);
+/// A boto3 client of one service at one address.
+pub struct Boto {
+    service: String,
+    url: String,
+}
 
+/// The boto3 processes that are not in a call. Any client may take one, because a start costs a second of a core. No
+/// call waits for that of another test: if none is idle, it starts one more.
+static IDLE: Mutex<Vec<Caller>> = Mutex::new(Vec::new());
+
+/// A boto3 process, which makes one call at a time.
 struct Caller {
     /// The kernel kills it when the test run ends.
     child: Child,
@@ -38,10 +46,26 @@ struct Caller {
     from: BufReader<ChildStdout>,
 }
 
-/// The server that all tests share.
+/// A simulator that ends with the thread of its test.
+struct OfThread(&'static Dynamo);
+
+impl Drop for OfThread {
+    fn drop(&mut self) {
+        self.0.service.end();
+    }
+}
+
+/// Whether [`server`] and [`own`] are DynamoDB Local.
+pub fn is_local() -> bool {
+    super::scale::long() && !is_off()
+}
+
+/// The test's server. Call it on the test's thread only: each thread has a simulator of its own. DynamoDB Local takes
+/// too long to start for that, so all tests share one.
 pub fn server() -> &'static Dynamo {
-    static SERVER: OnceLock<&Dynamo> = OnceLock::new();
-    SERVER.get_or_init(own)
+    static LOCAL: OnceLock<&Dynamo> = OnceLock::new();
+    thread_local!(static SIMULATOR: OfThread = OfThread(own()));
+    if is_local() { LOCAL.get_or_init(fresh) } else { SIMULATOR.with(|simulator| simulator.0) }
 }
 
 /// Starts another server without tables. The caller ends it.
@@ -49,7 +73,7 @@ pub fn server() -> &'static Dynamo {
 /// Use it to write thousands of items into a table with a stream. For each such write, DynamoDB Local reads the stream
 /// records of all its tables, so these items would slow every later test on the shared server.
 pub fn own() -> &'static Dynamo {
-    if is_off() { simulated(&json!({})) } else { fresh() }
+    if is_local() { fresh() } else { simulated(&json!({})) }
 }
 
 /// Starts another DynamoDB Local without tables, for measurements. The caller ends it.
@@ -69,20 +93,14 @@ pub fn name(hint: &str) -> String {
 }
 
 impl Boto {
-    /// Starts a client of the DynamoDB server at `url`.
+    /// A client of the DynamoDB server at `url`.
     pub fn at(url: &str) -> Self {
         Self::of("dynamodb", url)
     }
 
-    /// Starts a client of the AWS service `service` at `url`.
+    /// A client of the AWS service `service` at `url`.
     pub fn of(service: &str, url: &str) -> Self {
-        let mut caller = Command::new("setpriv");
-        caller.args(["--pdeathsig=KILL", python()]);
-        caller.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/support/boto.py"));
-        caller.args([url, service]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = super::dynamodb::outliving(&mut caller);
-        let (to, from) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
-        Self(Mutex::new(Caller { child, to, from }))
+        Self { service: service.to_owned(), url: url.to_owned() }
     }
 
     /// Makes a call. Bytes are `{"bytes": "<base64>"}` in both directions.
@@ -92,12 +110,15 @@ impl Boto {
 
     /// As [`Boto::call`], but returns the error's code.
     pub fn try_call(&self, name: &str, arguments: &Value) -> Result<Value, String> {
-        let mut caller = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        writeln!(caller.to, "{}", json!({"call": name, "with": arguments})).unwrap();
-        caller.to.flush().unwrap();
+        let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let mut caller = idle.unwrap_or_else(Caller::start);
+        let wanted = json!({"service": self.service, "url": self.url, "call": name, "with": arguments});
+        // The pipe has no buffer, and `writeln!` would make a system call for each token.
+        caller.to.write_all(format!("{wanted}\n").as_bytes()).unwrap();
         let mut line = String::new();
         caller.from.read_line(&mut line).unwrap();
         let mut answer: Value = serde_json::from_str(&line).expect("boto3 (python3-boto3) answers");
+        IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(caller);
         match answer["error"].as_str() {
             Some(error) => Err(error.to_owned()),
             None => Ok(answer["answer"].take()),
@@ -116,6 +137,17 @@ impl Boto {
         };
         let all: Vec<_> = writes.iter().map(one).collect();
         self.call("transact_write_items", &json!({"TransactItems": all}));
+    }
+}
+
+impl Caller {
+    fn start() -> Self {
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig=KILL", python()]);
+        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/support/boto.py"));
+        let mut child = super::dynamodb::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let (to, from) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
+        Self { child, to, from }
     }
 }
 
@@ -221,7 +253,7 @@ impl DynamoDb {
         Self::absent_at(server(), hint)
     }
 
-    /// As [`DynamoDb::absent`], at another server than the shared one.
+    /// As [`DynamoDb::absent`], at another server than [`server`].
     pub fn absent_at(server: &'static Dynamo, hint: &str) -> Self {
         Self { table: name(hint), server }
     }
@@ -231,7 +263,7 @@ impl DynamoDb {
         Self::create_at(server(), hint, items)
     }
 
-    /// As [`DynamoDb::create`], at another server than the shared one.
+    /// As [`DynamoDb::create`], at another server than [`server`].
     pub fn create_at(server: &'static Dynamo, hint: &str, items: &[Item]) -> Self {
         let db = Self::absent_at(server, hint);
         db.server.teleport(&db.table);

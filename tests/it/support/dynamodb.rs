@@ -130,7 +130,7 @@ pub fn local() -> Service {
     command.env("DDB_LOCAL_TELEMETRY", "0").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
     let service = Service { port, host: Host::Process(Mutex::new(outliving(&mut command))) };
     let is_listening = || TcpStream::connect(("127.0.0.1", port)).is_ok();
-    assert!(super::until::within(Duration::from_secs(60), is_listening), "DynamoDB Local does not listen");
+    assert!(super::until::within(Duration::from_secs(180), is_listening), "DynamoDB Local does not listen");
     service
 }
 

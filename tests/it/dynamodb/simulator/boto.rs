@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::dynamodb::{Service, local, python, simulator};
+use crate::support::dynamodb::{Service, python, simulator};
 
 fn runs_against(service: &Service) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/dynamodb/exercise.py");
@@ -15,11 +15,15 @@ fn runs_against(service: &Service) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn boto3_script_passes_in_the_simulator() {
     runs_against(&simulator(&json!({})));
 }
 
-#[test]
-fn boto3_script_passes_in_dynamodb_local() {
-    runs_against(&local());
+mod local {
+    #[test]
+    #[ignore = "make test-long"]
+    fn boto3_script_passes_in_dynamodb_local() {
+        super::runs_against(&crate::support::dynamodb::local());
+    }
 }

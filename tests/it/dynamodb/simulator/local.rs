@@ -152,6 +152,7 @@ fn filled(both: &mut Both) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn tables_are_described_and_refused_alike() {
     let mut both = both();
     both.call("CreateTable", &definition(true));
@@ -225,6 +226,7 @@ fn values() -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn values_are_accepted_and_rejected_alike() {
     let mut both = both();
     both.call("CreateTable", &definition(false));
@@ -329,6 +331,7 @@ const FILTERS: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "make test-long"]
 fn conditions_and_filters_mean_the_same() {
     let mut both = both();
     filled(&mut both);
@@ -415,6 +418,7 @@ const UPDATES: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "make test-long"]
 fn updates_have_the_same_effect_and_response() {
     let mut both = both();
     filled(&mut both);
@@ -481,6 +485,7 @@ const KEY_CONDITIONS: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "make test-long"]
 fn queries_and_scans_page_alike() {
     let mut both = both();
     filled(&mut both);
@@ -545,6 +550,7 @@ fn queries_and_scans_page_alike() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn batches_and_transactions_give_the_same_results() {
     let mut both = both();
     filled(&mut both);
@@ -604,6 +610,7 @@ fn batches_and_transactions_give_the_same_results() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn the_same_writes_give_the_same_stream_records() {
     let mut both = both();
     filled(&mut both);

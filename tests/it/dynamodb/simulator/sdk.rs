@@ -117,6 +117,7 @@ impl Seen {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn each_key_stays_complete_and_in_order_across_splits_and_rotations() {
     for seed in 0..3 {
         let options = json!({

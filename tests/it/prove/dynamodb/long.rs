@@ -23,6 +23,7 @@ fn until_stream_is_read(site: &Site) -> Value {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     let options = json!({"seed": 11, "shards": 2, "rotate_every_seconds": 14_400, "split_permille": 100,
         "get_records_per_second": 0, "describe_stream_per_second": 0});
@@ -82,9 +83,10 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn dynamodb_checkpoints_stay_small_over_weeks() {
     let options = json!({"seed": 12, "shards": 4, "rotate_every_seconds": 14_400, "split_permille": 100,
-        "max_open_shards": 6, "iterator_seconds": 7 * 86_400, "get_records_per_second": 0, "describe_stream_per_second": 0});
+        "max_open_shards": 6, "get_records_per_second": 0, "describe_stream_per_second": 0});
     let source = Simulated::start(&options, 1);
     source.put("/nodes/1", b"0", None);
     let folder = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::super::kills::{Histogram, killed};
 use super::super::sides::Side;
-use crate::support::boto::{Dynamo, fresh};
+use crate::support::boto::{Dynamo, own};
 use crate::support::etcd::{Etcd, Release, Setup};
 use crate::support::pg;
 use crate::support::program::Site;
@@ -19,23 +19,27 @@ use crate::support::teleport::items;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[test]
-fn dynamodb_to_dynamodb_and_back_at_full_size() {
+#[ignore = "make test-long"]
+fn dynamodb_to_dynamodb_and_back() {
     route("dynamodb", |server| Side::dynamo(server, "middle", None));
 }
 
 #[test]
-fn dynamodb_to_sqlite_and_back_at_full_size() {
+#[ignore = "make test-long"]
+fn dynamodb_to_sqlite_and_back() {
     let folder = tempfile::tempdir().unwrap();
     route("sqlite", |_| Side::sqlite(&folder.path().join("middle"), None));
 }
 
 #[test]
-fn dynamodb_to_postgresql_and_back_at_full_size() {
+#[ignore = "make test-long"]
+fn dynamodb_to_postgresql_and_back() {
     route("postgresql", |_| Side::pg(pg::primary(), "ddb_middle", None));
 }
 
 #[test]
-fn dynamodb_to_etcd_and_back_at_full_size() {
+#[ignore = "make test-long"]
+fn dynamodb_to_etcd_and_back() {
     // A separate cluster, so that its compactions do not affect other tests.
     let server: &'static Etcd = Box::leak(Box::new(Etcd::start("ddb-middle", Release::New, &Setup::default())));
     route("etcd", |_| Side::etcd(server, "middle"));
@@ -44,7 +48,7 @@ fn dynamodb_to_etcd_and_back_at_full_size() {
 
 fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
     let begun = Instant::now();
-    let server = fresh();
+    let server = own();
     let source = Side::dynamo(server, "first", Some(&items(pick(600, 100_000))));
     let (middle, last) = (middle(server), Side::dynamo(server, "last", None));
     let often = Histogram { snapshot: pick(1, 3), tail: pick(1, 4), commit_in_flight: pick(1, 4), healing: pick(1, 2) };

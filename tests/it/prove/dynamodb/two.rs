@@ -159,11 +159,17 @@ fn proved(name: &str, server: &'static Dynamo, times: usize, sources: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_replaced_replicator_changes_nothing_in_the_simulator() {
     proved("simulator", simulated(&json!({})), pick(1, 5), pick(&["sqlite"], &["sqlite", "postgresql"]));
 }
 
-#[test]
-fn a_replaced_replicator_changes_nothing_in_dynamodb_local_at_full_size() {
-    proved("DynamoDB Local", server(), pick(1, 2), pick(&["postgresql"], &["sqlite", "postgresql"]));
+mod local {
+    use super::*;
+
+    #[test]
+    #[ignore = "make test-long"]
+    fn a_replaced_replicator_changes_nothing_in_dynamodb_local() {
+        proved("DynamoDB Local", server(), pick(1, 2), pick(&["postgresql"], &["sqlite", "postgresql"]));
+    }
 }
