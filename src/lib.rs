@@ -12,6 +12,7 @@ pub mod config;
 pub mod convert;
 pub mod engine;
 pub mod error;
+mod failpoint;
 pub mod filter;
 #[cfg(feature = "journal")]
 pub mod journal;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -194,15 +194,6 @@ fn size(folder: &Path) -> u64 {
     entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-/// Waits for a state that lasts only some milliseconds.
-fn catch(what: &str, site: &Site, mut is: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is() {
-        assert!(Instant::now() < deadline, "{what}\n{}", site.log());
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 fn whole(site: &Site) -> usize {
     site.done("journal ls", &[])["snapshots"].as_array().unwrap().len()
 }
@@ -214,7 +205,6 @@ fn begun_anew(name: &str, source: &Source) {
     let src = source.yaml();
     let dst = sink.yaml();
     site.configure(&format!("name: s\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1h }}\n"));
-    let folder = site.folder().join("state/s/journal");
     let (stop, round) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -223,9 +213,7 @@ fn begun_anew(name: &str, source: &Source) {
             }
         });
         let tested = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            let program = site.start("run", &[]);
-            catch("the journal has pages of the snapshot", &site, || size(&folder) > 1 << 20);
-            program.kill();
+            site.start_until("journal-snapshot-page", 4).kill();
             assert_eq!(whole(&site), 0, "the kill must come before the end of the snapshot");
             assert_eq!(site.done("journal verify", &[])["sound"], true);
 

@@ -23,10 +23,10 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         "model" => vec!["model", "error"],
         "ledger" => vec!["model", "error"],
         "without" => CONTRACTS.to_vec(),
-        "backoff" => vec![],
+        "backoff" | "failpoint" => vec![],
         "pool" | "source" | "sink" | "store" | "convert" => CONTRACTS.to_vec(),
         "telemetry" => vec!["telemetry", "model", "error"],
-        "engine" => [CONTRACTS, &["engine", "telemetry"]].concat(),
+        "engine" => [CONTRACTS, &["engine", "failpoint", "telemetry"]].concat(),
         // The list of all backends, and what connects a backend with it.
         "backends" if module.len() == 1 => [CONTRACTS, &["backends", "yaml"]].concat(),
         "backends" if module.len() == 2 && module[1] != "memory" => [CONTRACTS, &["backends::Registration"]].concat(),
@@ -35,9 +35,10 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         }
         "backends" if module.len() == 3 && module[2] == "convert" => [CONTRACTS, &["backends::converters"]].concat(),
         "backends" => {
-            [CONTRACTS, &["backends::conditional", "backends::tail", "aws", "telemetry", "tls", "yaml"]].concat()
+            [CONTRACTS, &["backends::conditional", "backends::tail", "aws", "failpoint", "telemetry", "tls", "yaml"]]
+                .concat()
         }
-        "journal" => [CONTRACTS, &["journal", "telemetry"]].concat(),
+        "journal" => [CONTRACTS, &["journal", "failpoint", "telemetry"]].concat(),
         "filter" => [CONTRACTS, &["filter", "telemetry"]].concat(),
         "audit" => [CONTRACTS, &["audit"]].concat(),
         "objects" => [CONTRACTS, &["objects", "aws", "yaml"]].concat(),
@@ -306,6 +307,7 @@ const IMPURE: &[&str] = &[
     "std::env",
     "Uuid::new_v4",
     "RandomState",
+    "failpoint",
 ];
 
 #[test]

@@ -32,6 +32,7 @@ use super::sink::connect;
 use super::time;
 use super::watch::{FileId, file_id};
 use crate::error::{Error, Fault, Result};
+use crate::failpoint;
 use crate::ledger::CommitState;
 use crate::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Op, StreamId};
 use crate::sink::Writer;
@@ -196,6 +197,9 @@ impl WriterThread {
             }
         }
         let trimmed = self.trim()?;
+        if !commit.changes.is_empty() {
+            failpoint::reach("sqlite-commit-open");
+        }
         self.execute("commit")?;
         self.trimmed = trimmed;
         Ok(())

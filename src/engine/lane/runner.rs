@@ -23,6 +23,7 @@ use crate::engine::lane::{Action, Lane};
 use crate::engine::report::LaneReport;
 use crate::engine::retry::{self, Reaction};
 use crate::error::{Error, Result};
+use crate::failpoint;
 use crate::model::{Changes, Commit, PartitionId};
 use crate::sink::Writer;
 use crate::source::Fut;
@@ -128,6 +129,9 @@ impl Runner {
         match action {
             Action::Commit(commit) => {
                 let commit = self.resolve(commit).await?;
+                if !commit.changes.is_empty() {
+                    failpoint::reach("commit-built");
+                }
                 self.report.sent(&commit);
                 self.answers.push_back(self.writer.commit(commit));
             }
@@ -241,6 +245,9 @@ impl Runner {
         let now = self.clock.now();
         self.heartbeat.landed();
         if let Some(commit) = self.lane.in_flight().next() {
+            if !commit.changes.is_empty() {
+                failpoint::reach("commit-landed");
+            }
             self.report.landed(commit);
             for (partition, at) in commit.upto.iter().filter(|(name, at)| at.ordinal() > 0 && !name.is_engine()) {
                 let of = (partition.clone(), at.boundary().unwrap_or_default().to_vec());

@@ -23,6 +23,7 @@ use crate::engine::pipeline::Pipeline;
 use crate::engine::preflight;
 use crate::engine::status::Walk;
 use crate::error::Result;
+use crate::failpoint;
 use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table, WalkId};
 use crate::pool::Pool;
 use crate::store::{Range, Store};
@@ -289,6 +290,7 @@ impl<'a> Comparer<'a> {
         let mut page = Batch::unpooled();
         page.begin(&PartitionId::new("!repair"), after.clone(), Steps::Key);
         let page = store.scan(range, after, page, self.pool.batch_bytes() / 2).await?;
+        failpoint::reach("resync-page");
         self.pipeline.status.update(|status| {
             status.walk.rows += page.len() as u64;
             status.walk.bytes += page.bytes() as u64;

@@ -12,6 +12,7 @@ use crate::engine::phase::resync::{OnPage, resumed};
 use crate::engine::pipeline::Pipeline;
 use crate::engine::report;
 use crate::error::Result;
+use crate::failpoint;
 use crate::model::{Batch, PartitionId, Position, Steps, StreamMark, WalkId};
 use crate::pool::Pool;
 use crate::source::Fut;
@@ -100,6 +101,7 @@ pub(crate) async fn copy(
             status.walk.bytes += batch.bytes() as u64;
             status.walk.ranges_done += usize::from(upto == Position::End);
         });
+        failpoint::reach("snapshot-page");
         on_page(&batch)?;
         claimed.dispatcher.batch(batch)?;
         if upto != Position::End {

@@ -222,6 +222,7 @@ impl Snapshotter {
                     taken.bytes += batch.bytes() as u64;
                 }
                 self.write_step(Step::Page(snapshot, batch)).await?;
+                crate::failpoint::reach("journal-snapshot-page");
             }
         }
         Ok(())

@@ -155,7 +155,26 @@ impl Site {
 
     /// Starts a command and returns while it runs.
     pub fn start(&self, verb: &str, options: &[&str]) -> Running {
-        let mut command = self.command(verb, options);
+        self.spawn(self.command(verb, options))
+    }
+
+    /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint (`src/failpoint.rs`).
+    pub fn start_until(&self, failpoint: &str, n: u64) -> Running {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+        let mut command = self.command("run", &[]);
+        command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
+        let running = self.spawn(command);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        let (what, mut status) = (format!("the program stops at {failpoint}:{n}"), None);
+        self.wait(&what, Duration::from_secs(scale::pick(180, 900)), || {
+            status = waitid(WaitId::Pid(Pid::from_child(&running.child)), options).unwrap();
+            status.is_some()
+        });
+        assert!(status.unwrap().stopped(), "the program has ended before {failpoint}:{n}\n{}", self.log());
+        running
+    }
+
+    fn spawn(&self, mut command: Command) -> Running {
         let listens = self.listens().filter(|_| self.watched);
         if let Some(address) = listens {
             command.env(LISTEN, address.to_string());
@@ -284,7 +303,7 @@ impl Running {
     }
 
     /// Freezes the process while it has no transaction open in a SQLite backend. Otherwise it would keep its lock, and
-    /// block every other program that uses the file.
+    /// block every other program that uses the file. A failpoint cannot do this: it knows the place of only one thread.
     pub fn freeze_between_transactions(&self) {
         use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
         until("the process is frozen without a lock", || {
