@@ -37,23 +37,21 @@ fn route(from: Kind, to: Kind) {
     source.emit(first);
     let site = Site::new("audit", &source.pipeline(&sink));
     let begun = Instant::now();
-    let status = || {
-        let finished = site.run("status", &["--json"]);
-        serde_json::from_str::<serde_json::Value>(&finished.stdout).unwrap_or_default()["pipelines"][0].take()
-    };
     let mut in_copy = 0;
     for (round, part) in later.chunks(later.len() / kills).enumerate() {
-        let running = site.start("run", &[]);
         std::thread::scope(|scope| {
             scope.spawn(|| source.emit(part));
             // In the first rounds, kill the program at its first write. Later, let it finish the first copy.
-            let mut seen = status();
-            site.wait("the program writes", PATIENCE, || {
-                seen = status();
-                seen["changes"].as_u64() > Some(0) && (round < kills / 2 || seen["state"] != "snapshot")
-            });
+            let running = if round < kills / 2 { site.start_until("commit-landed", 1) } else { site.start("run", &[]) };
+            if round >= kills / 2 {
+                site.wait("the program writes", PATIENCE, || {
+                    let status = site.run("status", &["--json"]).stdout;
+                    let seen = &serde_json::from_str::<serde_json::Value>(&status).unwrap_or_default()["pipelines"][0];
+                    seen["changes"].as_u64() > Some(0) && seen["state"] != "snapshot"
+                });
+            }
             running.kill();
-            in_copy += usize::from(seen["state"] == "snapshot");
+            in_copy += usize::from(!site.log().contains("the copy is consistent"));
         });
     }
     let running = site.start("run", &[]);

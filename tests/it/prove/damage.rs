@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::sides::{Observer, Side, Writer, until_same};
+use super::observer::{Half, Observer};
+use super::sides::{Side, Writer, until_same};
 use super::vandal::{Dice, Harm, Loss, Vandal};
 use crate::support::program::{Running, Site, get};
 use crate::support::scale::{figure, pick};
@@ -104,7 +105,6 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
     let program = case.start();
     case.until_consistent(0);
     let observers: Vec<Observer> = case.sinks.iter().map(Observer::start).collect();
-    observers.iter().for_each(Observer::count);
     let before = writer.versions.load(Ordering::Relaxed);
     let (kills, harms) = (pick(6, 125), pick(4, 50));
     let mut program = Some(program);
@@ -121,17 +121,15 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
     let mut caught = Vec::new();
     let mut halves = 0;
     for (observer, name) in observers.into_iter().zip(&case.names) {
-        caught.push(observer.seen_above(before));
-        let mut seen = observer.finish();
+        let seen = observer.finish();
+        caught.push(seen.commits);
         // A resync repairs page by page, so transactions may be visible in part until the stream is consistent again.
         let gaps = case.gaps(name);
-        let healing = |at: &i128| gaps.iter().any(|(begin, end)| (*begin..=*end).contains(at));
-        let outside: Vec<bool> = seen.half_seen_at.iter().map(|at| !healing(at)).collect();
-        halves += outside.iter().filter(|outside| !**outside).count();
-        let mut outside = outside.iter();
-        seen.half_seen.retain(|_| *outside.next().unwrap());
+        let is_healing = |half: &Half| gaps.iter().any(|(begin, end)| (*begin..=*end).contains(&half.at.unwrap()));
+        let (within, outside): (Vec<_>, Vec<_>) = seen.halves.unwrap().into_iter().partition(is_healing);
+        halves += within.len();
         assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back; {}", case.tail());
-        assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible; {}", case.tail());
+        assert!(outside.is_empty(), "half of a transaction was visible: {outside:?}; {}", case.tail());
     }
     let Tally { kills, harms, losses, read_again, resynced, needless, unready } = &case.tally;
     let count: u32 = harms.values().sum();
@@ -141,16 +139,12 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         format!(
             "{name}, seed {}: {kills} kills, {count} damages {harms:?}, {losses} of them to durable data: \
              {read_again} read again from the source, {resynced} resynced, {needless} not needed by any sink; not \
-             ready in all {unready} checks during a gap; {} and {} of {written} hot versions seen, no key went back, \
+             ready in all {unready} checks during a gap; {written} transactions in {} and {} commits, no key went back, \
              a part of a transaction seen only within gaps ({halves} times), sinks equal source",
             seed(number),
             caught[0],
             caught[1],
         ),
-    );
-    assert!(
-        caught.iter().all(|caught| *caught as u64 * 20 >= written),
-        "the observers saw too few versions to prove anything"
     );
 }
 
@@ -182,13 +176,12 @@ impl Case {
         format!("{}:\n{}", self.name, lines[lines.len().saturating_sub(60)..].join("\n"))
     }
 
-    /// The periods in which a stream had a gap, from its log, in microseconds since 1970.
-    fn gaps(&self, stream: &str) -> Vec<(i128, i128)> {
+    /// The periods in which a stream had a gap, from its log, in milliseconds since 1970.
+    fn gaps(&self, stream: &str) -> Vec<(i64, i64)> {
         let (log, named) = (self.site.log(), format!("stream=\"{stream}\""));
         let (mut found, mut open) = (Vec::new(), None);
         for line in log.lines().filter(|line| line.contains(&named)) {
-            let at =
-                || i128::from(line.split(' ').next().unwrap().parse::<jiff::Timestamp>().unwrap().as_microsecond());
+            let at = || line.split(' ').next().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
             if line.contains(GAP) {
                 open = open.or_else(|| Some(at()));
             } else if line.contains("INFO the copy is consistent ") {

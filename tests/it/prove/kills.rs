@@ -1,21 +1,20 @@
-//! kill -9 in every phase, on every route, while a writer updates hot keys and an observer reads the sink.
+//! kill -9 in every phase, on every route, while a writer updates hot keys. An observer then reads every version that
+//! the sink ever had. The gate has each backend once as the source, and once as the destination.
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write as _;
+use std::time::Duration;
+
+use super::observer::Observer;
+use super::sides::{Side, Writer};
+#[cfg(all(feature = "dynamodb", feature = "etcd"))]
+use crate::support::boto::simulated;
 #[cfg(feature = "etcd")]
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use serde_json::Value;
-
-use super::sides::{Observer, Side, Writer};
-#[cfg(feature = "etcd")]
-use crate::support::etcd::{Proxy, Weather};
+use crate::support::etcd::{Release, Weather};
+use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
-use crate::support::teleport::items;
-use crate::support::until::{until, within};
-use crate::support::{pg, port};
+use crate::support::teleport::{Item, items};
+use crate::support::until::until;
 
 /// Beside other tests, DynamoDB Local accepts only some hundreds of items a second, and a full run has a
 /// hundred thousand.
@@ -24,7 +23,7 @@ fn patience() -> Duration {
 }
 
 /// How often the program is killed in each phase.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct Histogram {
     pub snapshot: u32,
     pub tail: u32,
@@ -34,146 +33,143 @@ pub struct Histogram {
 
 /// The number of kills on each route of this file.
 fn kills() -> Histogram {
-    Histogram { snapshot: pick(2, 40), tail: pick(3, 60), commit_in_flight: pick(3, 50), healing: pick(3, 50) }
+    Histogram { snapshot: pick(2, 40), tail: pick(2, 60), commit_in_flight: pick(1, 50), healing: pick(2, 50) }
 }
 
-#[test]
-fn kills_sqlite_to_sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    let all = items(pick(3_000, 100_000));
-    let source = Side::sqlite(&folder.path().join("src"), Some(&all));
-    let sink = Side::sqlite(&folder.path().join("dst"), None);
-    route("sqlite→sqlite", &source, &sink);
+fn all() -> Vec<Item> {
+    items(pick(400, 100_000))
 }
 
 #[test]
 fn kills_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
-    let all = items(pick(3_000, 100_000));
-    let source = Side::sqlite(&folder.path().join("src"), Some(&all));
-    let sink = Side::pg(pg::secondary(), "kills_sp", None);
-    route("sqlite→postgresql", &source, &sink);
-}
-
-#[test]
-fn kills_postgresql_to_sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    let all = items(pick(3_000, 100_000));
-    let source = Side::pg(pg::primary(), "kills_ps", Some(&all));
-    let sink = Side::sqlite(&folder.path().join("dst"), None);
-    route("postgresql→sqlite", &source, &sink);
-}
-
-#[test]
-fn kills_postgresql_to_postgresql() {
-    let all = items(pick(3_000, 100_000));
-    let source = Side::pg(pg::primary(), "kills_pp", Some(&all));
-    let sink = Side::pg(pg::secondary(), "kills_pp", None);
-    route("postgresql→postgresql", &source, &sink);
-}
-
-#[cfg(feature = "etcd")]
-#[test]
-fn kills_sqlite_to_etcd() {
-    let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(pick(3_000, 100_000))));
-    route("sqlite→etcd", &source, &Side::etcd(crate::support::etcd::old(), "kills_se"));
+    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    route("sqlite→postgresql", &source, &Side::pg(pg::secondary(), "kills_sp", None));
 }
 
 #[cfg(feature = "etcd")]
 #[test]
 fn kills_postgresql_to_etcd() {
-    let source = Side::pg(pg::primary(), "kills_pe", Some(&items(pick(3_000, 100_000))));
-    route("postgresql→etcd", &source, &Side::etcd(crate::support::etcd::sink(), "kills_pe"));
+    let source = Side::pg(pg::primary(), "kills_pe", Some(&all()));
+    route("postgresql→etcd", &source, &Side::own_etcd("kills-pe-dst", Release::Old, &[]));
 }
 
-/// A separate cluster, so that its compactions do not affect other tests.
-#[cfg(feature = "etcd")]
-fn etcd_source(hint: &str, release: crate::support::etcd::Release) -> Side {
-    use crate::support::etcd::{Etcd, Setup};
-    let server = Box::leak(Box::new(Etcd::start(hint, release, &Setup::default())));
-    Side::etcd_with(server, "kills", &items(pick(3_000, 100_000)))
+#[cfg(all(feature = "dynamodb", feature = "etcd"))]
+#[test]
+fn kills_etcd_to_dynamodb() {
+    let source = Side::own_etcd("kills-ed-src", Release::Old, &all());
+    route("etcd→dynamodb", &source, &Side::dynamo(simulated(&serde_json::json!({})), "kills", None));
+}
+
+#[cfg(all(feature = "dynamodb", feature = "etcd"))]
+#[test]
+fn kills_dynamodb_to_sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Side::dynamo(simulated(&serde_json::json!({})), "kills", Some(&all()));
+    route("dynamodb→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn kills_sqlite_to_sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    route("sqlite→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn kills_postgresql_to_sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Side::pg(pg::primary(), "kills_ps", Some(&all()));
+    route("postgresql→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn kills_postgresql_to_postgresql() {
+    let source = Side::pg(pg::primary(), "kills_pp", Some(&all()));
+    route("postgresql→postgresql", &source, &Side::pg(pg::secondary(), "kills_pp", None));
 }
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
+fn kills_sqlite_to_etcd() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    route("sqlite→etcd", &source, &Side::own_etcd("kills-se-dst", Release::Old, &[]));
+}
+
+#[cfg(feature = "etcd")]
+#[test]
+#[ignore = "make test-long"]
 fn kills_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let sink = Side::sqlite(&folder.path().join("dst"), None);
-    route("etcd→sqlite", &etcd_source("kills-es", crate::support::etcd::Release::Old), &sink);
+    let source = Side::own_etcd("kills-es-src", Release::Old, &all());
+    route("etcd→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
 }
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn kills_etcd_to_postgresql() {
-    let sink = Side::pg(pg::secondary(), "kills_ep", None);
-    route("etcd→postgresql", &etcd_source("kills-ep", crate::support::etcd::Release::New), &sink);
+    let source = Side::own_etcd("kills-ep-src", Release::New, &all());
+    route("etcd→postgresql", &source, &Side::pg(pg::secondary(), "kills_ep", None));
 }
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn kills_etcd_to_etcd() {
-    use crate::support::etcd::Release::New;
-    route("etcd→etcd", &etcd_source("kills-ee", New), &Side::etcd(crate::support::etcd::sink(), "kills_ee"));
+    let source = Side::own_etcd("kills-ee-src", Release::New, &all());
+    route("etcd→etcd", &source, &Side::own_etcd("kills-ee-dst", Release::New, &[]));
 }
 
 struct Case {
     site: Site,
-    listen: SocketAddr,
     source: Side,
     sink: Side,
-    /// The state of a small random generator for pauses: the same in every run, different at every kill.
+    /// The state of a small random generator: the same in every run, different at every kill.
     dice: u64,
 }
 
 fn route(name: &str, source: &Side, sink: &Side) {
     let told = killed(name, source, sink, kills(), |_| {});
     figure("3.3", "kills", format!("{name}: {told}"));
+    #[cfg(feature = "etcd")]
+    for side in [source, sink] {
+        if let Side::Etcd(db, _) = side {
+            db.server.kill();
+        }
+    }
 }
 
-/// Replicates a source under constant writes into a sink under constant reads, with this many kills, also during the
-/// first copy. Fails unless both sides are equal at the end, no key went back, and no transaction was visible in part.
-/// Calls `then` while the program still runs and the writer has stopped. Returns a summary.
-pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: impl FnOnce(&Site)) -> String {
-    let listen = port::address();
+/// Replicates a source under constant writes, with this many kills, also during the first copy. Fails unless both sides
+/// are equal at the end, no key ever went back, and no transaction was visible in part outside of a resync. Calls `then`
+/// while the program still runs and the writer has stopped. Returns a summary.
+pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: impl FnOnce(&Site)) -> String {
     let stream = name.replace('→', "-to-").replace(' ', "-");
     let yaml = format!(
-        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1\nlisten: {listen}",
+        "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1",
         source.yaml(),
         sink.yaml()
     );
     let site = Site::new(&format!("kills-{stream}"), &yaml);
-    let mut case = Case { site, listen, source: source.clone(), sink: sink.clone(), dice: 7 };
+    let mut case = Case { site, source: source.clone(), sink: sink.clone(), dice: 7 };
     let writer = Writer::start(source, Duration::from_millis(80));
-    let mut histogram = Histogram::default();
-    case.snapshot_kills(wanted.snapshot, &mut histogram);
+    case.snapshot_kills(kills.snapshot);
+    assert!(case.start().stop(patience()).success(), "{}", case.site.log());
     let observer = Observer::start(sink);
+    case.tail_kills(kills.tail);
+    (0..kills.commit_in_flight).for_each(|_| case.kill_in_commit());
+    let gap = observer.position();
+    case.healing_kills(kills.healing);
     let program = case.start();
-    case.until_consistent("a consistent first copy");
-    observer.count();
-    let newest = || writer.versions.load(std::sync::atomic::Ordering::Relaxed);
-    let before = newest();
-    program.kill();
-    case.tail_kills(wanted.tail, &mut histogram);
-    case.commit_kills(wanted.commit_in_flight, &mut histogram);
-    case.healing_kills(wanted.healing, &mut histogram);
-    // The observer misses the versions that are overwritten during a resync, and a busy machine resyncs slowly. So the
-    // kills continue until the observer has seen enough. In a run of all tests, it cannot look as often.
-    let (enough, deadline) = (pick(0.2, 0.5), Instant::now() + patience());
-    let program = loop {
-        let program = case.start();
-        case.until_consistent("a consistent copy after a kill");
-        let share = || observer.seen_above(before) as f64 / (newest() - before + 1) as f64;
-        if within(Duration::from_secs(5), || share() >= enough) {
-            break program;
-        }
-        assert!(Instant::now() < deadline, "the observer saw too few versions to prove anything: {}", share());
-        program.kill();
-        histogram.tail += 1;
-    };
-    let written = writer.finish() - before;
+    // A resync repairs page by page, so transactions may be visible in part until the copy is consistent again.
+    let healing = gap..if kills.healing > 0 { observer.position() } else { gap };
+    writer.finish();
     case.site.until_caught_up(patience());
-    let caught = observer.seen_above(before);
     let seen = observer.finish();
     source.assert_in(sink);
     let verdict = case.site.done("verify", &[]);
@@ -181,225 +177,131 @@ pub fn killed(name: &str, source: &Side, sink: &Side, wanted: Histogram, then: i
     then(&case.site);
     assert!(program.stop(patience()).success());
     assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back\n{}", case.site.log());
-    if source.has_one_order() {
-        assert_eq!(seen.half_seen, Vec::<String>::new(), "half of a transaction was visible");
-    }
-    let share = caught as f64 / written as f64;
-    assert!(share >= enough, "the observer saw too few versions to prove anything: {share}");
-    let half = if source.has_one_order() { ", no half transaction" } else { "" };
-    format!(
-        "{histogram:?}, sink equals source; {} looks, {caught} of {written} hot versions seen ({:.0} %), none went back{half}",
-        seen.looks,
-        share * 100.0
-    )
+    // All that SQLite has logged during a kill is one transaction, which may be more than the destination takes at once.
+    let is_split = matches!(source, Side::Sqlite(_)) && case.site.log().contains("writing it in parts");
+    let halves = seen.halves.filter(|_| source.has_one_order() && !is_split);
+    let outside: Vec<_> = halves.iter().flatten().filter(|half| !healing.contains(&half.commit)).collect();
+    assert!(outside.is_empty(), "half of a transaction was visible: {outside:?}\n{}", case.site.log());
+    let half = if halves.is_some() { ", no half transaction outside of a resync" } else { "" };
+    format!("{kills:?}, sink equals source; in all {} commits of hot keys, none went back{half}", seen.commits)
 }
 
 impl Case {
+    /// Starts the program, and waits until it follows the source with a consistent copy.
     fn start(&self) -> Running {
-        self.site.start("run", &[])
+        let from = self.site.log().len();
+        let program = self.site.start("run", &[]);
+        // Without a process that answers, the status would tell what the destination has recorded.
+        self.site
+            .wait("the program has claimed", patience(), || self.site.log()[from..].contains("claimed the pipeline"));
+        self.site.until("the copy is consistent", patience(), |status| {
+            status["consistent"] == true && status["state"] == "following"
+        });
+        program
     }
 
-    fn status(&self) -> Option<Value> {
-        let mut stream = TcpStream::connect_timeout(&self.listen, Duration::from_secs(1)).ok()?;
-        stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-        stream.write_all(b"GET /status.json HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let status: Value = serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()?;
-        Some(status["pipelines"][0].clone())
-    }
-
-    fn until_consistent(&self, what: &str) {
-        let is_consistent = || self.status().is_some_and(|status| status["consistent"] == true);
-        assert!(within(patience(), is_consistent), "timed out waiting for {what}\n{}", tail_of(&self.site.log()));
-    }
-
-    /// Waits for a state that may last only some milliseconds.
-    fn catch(&self, what: &str, wished: impl Fn(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + patience();
-        loop {
-            let status = self.status();
-            if let Some(status) = status.as_ref().filter(|status| wished(status)) {
-                return status.clone();
-            }
-            assert!(
-                Instant::now() < deadline,
-                "timed out waiting for {what}: {status:?}\n{}",
-                tail_of(&self.site.log())
-            );
-            std::thread::sleep(Duration::from_millis(2));
-        }
-    }
-
-    fn pause(&mut self, least_ms: u64, most_ms: u64) -> Duration {
+    /// A number from `least` to `most`.
+    fn roll(&mut self, least: u64, most: u64) -> u64 {
         self.dice = self.dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        Duration::from_millis(least_ms + (self.dice >> 33) % (most_ms - least_ms))
+        least + (self.dice >> 33) % (most - least + 1)
     }
 
-    /// Kills the program during the first copy, as soon as it has read something.
-    fn snapshot_kills(&mut self, count: u32, histogram: &mut Histogram) {
-        while histogram.snapshot < count {
-            let program = self.start();
-            let status = self.catch("a first copy that reads", |status| {
-                status["consistent"] == true
-                    || status["state"] == "catching_up"
-                    || (status["state"] == "snapshot" && status["rows"].as_u64() > Some(0))
-            });
-            program.kill();
-            if status["state"] != "snapshot" {
-                // The copy has ended, so there is nothing left to kill.
-                assert!(histogram.snapshot >= count.min(2), "the copy ended before it could be killed");
-                break;
-            }
-            histogram.snapshot += 1;
+    /// Kills the program during the first copy. Only the last kill waits for a commit, which may hold all that is left.
+    fn snapshot_kills(&self, count: u32) {
+        for kill in 1..=count {
+            let (failpoint, n) = if kill == count { ("commit-landed", 1) } else { ("snapshot-page", 2 - kill % 2) };
+            self.site.start_until(failpoint, n.into()).kill();
         }
+        assert!(!self.site.log().contains("the copy is consistent"), "the kills came too late\n{}", self.site.log());
     }
 
-    /// Kills the program while it follows the source, each time after another pause.
-    fn tail_kills(&mut self, count: u32, histogram: &mut Histogram) {
-        while histogram.tail < count {
-            let program = self.start();
-            self.until_consistent("a stream that follows");
-            std::thread::sleep(self.pause(300, 1200));
-            program.kill();
-            histogram.tail += 1;
-        }
-    }
-
-    /// Kills the program while the sink holds a commit back.
-    fn commit_kills(&mut self, count: u32, histogram: &mut Histogram) {
-        while histogram.commit_in_flight < count {
-            let program = self.start();
-            self.until_consistent("a stream that follows");
-            let held = Held::by(&self.sink);
-            self.wait_for_held_commit();
-            program.kill();
-            held.let_go();
-            histogram.commit_in_flight += 1;
-        }
-    }
-
-    /// Waits until a commit of driftless is blocked by the test.
-    fn wait_for_held_commit(&self) {
-        let deadline = Instant::now() + patience();
-        match &self.sink {
-            Side::Pg(db) => {
-                let sql = "select count(*) from pg_stat_activity where datname = current_database()
-                           and application_name like 'driftless%' and wait_event_type = 'Lock'";
-                assert!(within(patience(), || db.run(sql) != "0"), "timed out waiting for a blocked commit");
-            }
-            _ => {
-                // A blocked process is not visible from outside. But if no commit lands while the source changes, one
-                // is blocked. A source that driftless has to poll is checked every second while it is quiet.
-                let long = Duration::from_millis(if self.source.has_one_order() { 150 } else { 2_500 });
-                let landed = |status: &Option<Value>| status.as_ref().and_then(|status| status["changes"].as_u64());
-                let mut last = landed(&self.status());
-                let mut still = Instant::now();
-                while still.elapsed() < long {
-                    assert!(Instant::now() < deadline, "commits succeed although the sink is locked");
-                    let now = landed(&self.status());
-                    if now != last {
-                        (last, still) = (now, Instant::now());
-                    }
-                    std::thread::sleep(Duration::from_millis(20));
+    /// Kills the program while it follows the source: after a commit of which the source knows nothing yet, before one,
+    /// and at a moment that no failpoint foresees.
+    fn tail_kills(&mut self, count: u32) {
+        for kill in 0..count {
+            let n = self.roll(2, 5);
+            match kill % 3 {
+                0 => self.site.start_until("commit-landed", n).kill(),
+                1 => self.site.start_until("commit-built", n).kill(),
+                _ => {
+                    let program = self.start();
+                    std::thread::sleep(Duration::from_millis(self.roll(300, 1200)));
+                    program.kill();
                 }
             }
         }
     }
 
-    /// Kills the program during a resync. Makes a new gap whenever a resync has ended.
-    fn healing_kills(&mut self, count: u32, histogram: &mut Histogram) {
-        if count > 0 {
-            self.make_gap();
-        }
-        while histogram.healing < count {
-            let program = self.start();
-            let status = self.catch("a resync", |status| {
-                status["consistent"] == true || (status["state"] == "gap" && status["epoch"].as_u64() > Some(0))
-            });
-            if status["consistent"] == true {
+    /// Kills the program while a commit is under way.
+    fn kill_in_commit(&self) {
+        match &self.sink {
+            // SQLite has no server, so its commit is under way inside the program.
+            Side::Sqlite(_) => self.site.start_until("sqlite-commit-open", 2).kill(),
+            Side::Pg(db) => {
+                let program = self.start();
+                let mut client = self.sink.client();
+                let mut input = client.stdin.take().unwrap();
+                input.write_all(b"begin; select number from driftless.lane for update;\n").unwrap();
+                let sql = "select count(*) from pg_stat_activity where datname = current_database()
+                           and application_name like 'driftless%' and wait_event_type = 'Lock'";
+                self.site.wait("a commit waits for the lock", patience(), || db.run(sql) != "0");
                 program.kill();
-                self.make_gap();
-                continue;
+                drop(input);
+                assert!(client.wait().unwrap().success());
             }
-            std::thread::sleep(self.pause(5, 250));
-            let healing = self.status().is_some_and(|status| status["state"] == "gap");
-            program.kill();
-            if healing {
-                histogram.healing += 1;
-            } else {
-                self.make_gap();
+            #[cfg(feature = "etcd")]
+            _ => {
+                let (program, proxy) = (self.start(), self.sink.way());
+                proxy.silent_at("/hot/");
+                self.site.wait("the proxy holds a commit back", patience(), || proxy.is_silent());
+                program.kill();
+                // The commit arrives now, when no process waits for it any more.
+                proxy.set(Weather::Fair);
             }
         }
     }
 
-    /// Makes the source forget changes that the sink does not have yet. No replicator is running.
-    fn make_gap(&self) {
-        std::thread::sleep(Duration::from_millis(200));
+    /// Kills the program in a new resync, and again when it has resumed that one. A resync has at least a page of each
+    /// side, and a resumed one at least the page that was interrupted.
+    fn healing_kills(&mut self, count: u32) {
+        for kill in 0..count {
+            let page = match kill % 2 {
+                0 => {
+                    self.make_gap(&format!("/gap/{kill}"));
+                    self.roll(2, pick(2, 40))
+                }
+                _ => 1,
+            };
+            self.site.start_until("resync-page", page).kill();
+        }
+    }
+
+    /// Makes the source forget changes that the sink does not have yet, among them a put of `key`. No replicator runs.
+    fn make_gap(&self, key: &str) {
+        let write = || self.source.set(key, "planted-gap");
         match &self.source {
-            Side::Sqlite(db) => db.run("delete from events;"),
+            Side::Sqlite(db) => {
+                write();
+                db.run("delete from events;");
+            }
             Side::Pg(db) => {
+                write();
                 let drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
                 // The server needs a moment to notice that the reader of the slot is dead.
                 until("the server releases the slot", || db.server.try_psql(&db.name, drop).is_ok());
             }
             #[cfg(feature = "etcd")]
             Side::Etcd(db, _) => {
+                write();
                 db.server.put("/another/client", "1");
                 db.server.compact();
             }
             #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Side::Dynamo(db, _) => {
-                // No stream contains what is written in between.
                 db.stream(false);
-                std::thread::sleep(Duration::from_millis(200));
+                write();
                 db.stream(true);
             }
         }
     }
-}
-
-/// Keeps a sink from accepting commits.
-enum Held {
-    Client(std::process::Child, std::process::ChildStdin),
-    #[cfg(feature = "etcd")]
-    OnTheWay(Arc<Proxy>),
-}
-
-impl Held {
-    fn by(sink: &Side) -> Self {
-        let hold = match sink {
-            Side::Sqlite(_) => "begin immediate;\n",
-            Side::Pg(_) => "begin; select number from driftless.lane for update;\n",
-            #[cfg(feature = "etcd")]
-            _ => {
-                let proxy = sink.way();
-                proxy.set(Weather::Silent);
-                return Self::OnTheWay(proxy);
-            }
-        };
-        let mut client = sink.client();
-        let mut input = client.stdin.take().unwrap();
-        input.write_all(hold.as_bytes()).unwrap();
-        input.flush().unwrap();
-        Self::Client(client, input)
-    }
-
-    fn let_go(self) {
-        match self {
-            Self::Client(mut client, mut input) => {
-                input.write_all(b"rollback;\n").unwrap();
-                drop(input);
-                assert!(client.wait().unwrap().success());
-            }
-            #[cfg(feature = "etcd")]
-            // Requests that the killed process has sent arrive now, when it no longer waits for them.
-            Self::OnTheWay(proxy) => proxy.set(Weather::Fair),
-        }
-    }
-}
-
-fn tail_of(log: &str) -> String {
-    let lines: Vec<&str> = log.lines().collect();
-    lines[lines.len().saturating_sub(20)..].join("\n")
 }

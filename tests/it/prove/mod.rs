@@ -24,11 +24,13 @@ mod kafka;
 mod kills;
 #[cfg(all(feature = "buckets", feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
 mod objects;
+#[cfg(all(feature = "postgresql", feature = "sqlite"))]
+mod observer;
 #[cfg(feature = "postgresql")]
 mod page;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod past;
-#[cfg(feature = "postgresql")]
+#[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod raw;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod routes;

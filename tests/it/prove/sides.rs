@@ -1,15 +1,15 @@
-//! Any Teleport backend as one side of a route, under constant writes and reads.
+//! Any Teleport backend as one side of a route, under constant writes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 #[cfg(feature = "etcd")]
-use crate::support::etcd::{Etcd, Proxy};
+use crate::support::etcd::{Etcd, Proxy, Release, Setup};
 #[cfg(feature = "etcd")]
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::pg::Pg;
@@ -37,6 +37,8 @@ pub enum Side {
 
 /// The number of key pairs that are written all the time. Both keys of a pair always have the same version.
 pub const PAIRS: usize = 12;
+/// The hot keys with their versions.
+pub type Hot = BTreeMap<String, u64>;
 /// The number of keys that are kept alive.
 const ALIVE: u64 = 16;
 
@@ -65,6 +67,13 @@ impl Side {
     #[cfg(feature = "etcd")]
     pub fn etcd_with(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
         Self::Etcd(Arc::new(EtcdDb::create(server, hint, items)), Arc::new(Proxy::to(server.port)))
+    }
+
+    /// The same on a server of its own, where no other test compacts, or suffers from a compaction.
+    #[cfg(feature = "etcd")]
+    pub fn own_etcd(hint: &str, release: Release, items: &[Item]) -> Self {
+        let server = Box::leak(Box::new(Etcd::start(hint, release, &Setup::default())));
+        if items.is_empty() { Self::etcd(server, hint) } else { Self::etcd_with(server, hint, items) }
     }
 
     /// A table on this server: with these items and a stream, or else one that does not exist yet. At full size, the
@@ -156,6 +165,31 @@ impl Side {
                 all.lines().filter_map(|key| key.strip_prefix(&db.prefix)).map(str::to_owned).collect()
             }
             Self::Dynamo(db, _) => db.keys(prefix),
+        }
+    }
+
+    /// The keys that [`Writer`] updates all the time, as the store's own client shows them.
+    pub fn hot(&self) -> Hot {
+        let within = "from kv where key >= '/hot/' and key < '/hot0'";
+        let parsed = |rows: String| {
+            rows.lines()
+                .map(|row| row.split_once(' ').unwrap())
+                .map(|(key, value)| (key.into(), number(value)))
+                .collect()
+        };
+        match self {
+            Self::Sqlite(db) => parsed(db.query(&format!("select key || ' ' || cast(value as text) {within}"))),
+            Self::Pg(db) => parsed(db.run(&format!("select encode(key || ' '::bytea || value, 'escape') {within}"))),
+            #[cfg(feature = "etcd")]
+            Self::Etcd(db, _) => {
+                use base64::prelude::{BASE64_STANDARD, Engine as _};
+                let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+                let version = |value| number(&text(&BASE64_STANDARD.decode(value).unwrap()));
+                let rows = db.server.dump(&format!("{}/hot/", db.prefix));
+                rows.into_iter().map(|row| (text(&row.key[db.prefix.len()..]), version(row.value))).collect()
+            }
+            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
+            Self::Dynamo(db, _) => table::hot(db),
         }
     }
 
@@ -357,8 +391,7 @@ impl Writer {
             let mut write = turns(&side);
             // A copy that becomes the source already has the turns of the earlier source, so the writer
             // continues after them.
-            let held = looker(&side)().into_iter().flatten();
-            let mut n = held.map(|(_, version)| version).max().unwrap_or(0);
+            let mut n = side.hot().into_values().max().unwrap_or(0);
             while !told.load(Ordering::Relaxed) {
                 n += 1;
                 write(n);
@@ -473,153 +506,7 @@ fn etcd_turns(db: &Arc<EtcdDb>) -> Box<dyn FnMut(u64)> {
     })
 }
 
-/// What an observer has seen.
-#[derive(Default)]
-pub struct Seen {
-    pub looks: u64,
-    pub versions: HashSet<u64>,
-    pub went_back: Vec<String>,
-    pub half_seen: Vec<String>,
-    /// The time of each entry in `half_seen`, in microseconds since 1970.
-    pub half_seen_at: Vec<i128>,
-}
-
-/// Reads the hot keys of a sink all the time, with one statement for each look.
-pub struct Observer {
-    stop: Arc<AtomicBool>,
-    watch: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
-    thread: JoinHandle<()>,
-}
-
-impl Observer {
-    /// Starts reading. What it sees counts only after [`Observer::count`].
-    pub fn start(side: &Side) -> Self {
-        let (stop, watch) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let seen = Arc::<Mutex<Seen>>::default();
-        let (side, told, counts, shared) = (side.clone(), Arc::clone(&stop), Arc::clone(&watch), Arc::clone(&seen));
-        let thread = std::thread::spawn(move || observe(&side, &told, &counts, &shared));
-        Self { stop, watch, seen, thread }
-    }
-
-    /// The sink is consistent: from now on, no key may go back.
-    pub fn count(&self) {
-        self.watch.store(true, Ordering::Relaxed);
-    }
-
-    /// The number of versions above `version` that the observer has seen so far.
-    pub fn seen_above(&self, version: u64) -> usize {
-        self.seen.lock().unwrap().versions.iter().filter(|seen| **seen > version).count()
-    }
-
-    pub fn finish(self) -> Seen {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap();
-        std::mem::take(&mut self.seen.lock().unwrap())
-    }
-}
-
-fn observe(side: &Side, told: &AtomicBool, counts: &AtomicBool, seen: &Mutex<Seen>) {
-    let mut newest: HashMap<String, u64> = HashMap::new();
-    let mut look = looker(side);
-    while !told.load(Ordering::Relaxed) {
-        let counted = counts.load(Ordering::Relaxed);
-        let Some(rows) = look() else {
-            std::thread::sleep(Duration::from_millis(5));
-            continue;
-        };
-        // In a run of all tests, the observer must not occupy a processor.
-        std::thread::sleep(Duration::from_millis(pick(4, 0)));
-        if !counted {
-            continue;
-        }
-        let mut seen = seen.lock().unwrap();
-        seen.looks += 1;
-        let mut pairs: HashMap<String, Vec<u64>> = HashMap::new();
-        for (key, version) in rows {
-            seen.versions.insert(version);
-            let pair = key.rsplit_once('/').unwrap().0.to_owned();
-            pairs.entry(pair).or_default().push(version);
-            let last = newest.entry(key.clone()).or_default();
-            if version < *last {
-                seen.went_back.push(format!("{key}: {last} then {version}"));
-            }
-            *last = version;
-        }
-        for (pair, versions) in pairs {
-            if versions.len() != 2 || versions[0] != versions[1] {
-                seen.half_seen.push(format!("{pair}: {versions:?}"));
-                seen.half_seen_at.push(now_us());
-            }
-        }
-    }
-}
-
-pub type Look = Box<dyn FnMut() -> Option<Vec<(String, u64)>>>;
-
-/// A function that reads the hot keys over its own connection. It returns `None` while the sink cannot be read.
-fn looker(side: &Side) -> Look {
-    match side.clone() {
-        Side::Sqlite(db) => {
-            let mut connection: Option<rusqlite::Connection> = None;
-            Box::new(move || {
-                if connection.is_none() {
-                    let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
-                    connection = rusqlite::Connection::open_with_flags(db.file(), flags).ok();
-                    connection.as_ref()?.busy_timeout(Duration::from_secs(10)).ok()?;
-                }
-                let mut query = connection
-                    .as_ref()?
-                    .prepare_cached("select key, cast(value as text) from kv where key >= '/hot/' and key < '/hot0'")
-                    .ok()?;
-                let rows = query.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?))).ok()?;
-                rows.map(|row| row.ok().map(|(key, value)| (key, number(&value)))).collect()
-            })
-        }
-        Side::Pg(db) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let mut client: Option<(tokio_postgres::Client, tokio::task::JoinHandle<()>)> = None;
-            Box::new(move || {
-                runtime.block_on(async {
-                    if client.is_none() {
-                        let (session, connection) =
-                            tokio_postgres::connect(&db.url(), tokio_postgres::NoTls).await.ok()?;
-                        client = Some((session, tokio::spawn(async move { drop(connection.await) })));
-                    }
-                    let session = &client.as_ref()?.0;
-                    let sql = "select convert_from(key, 'UTF8'), convert_from(value, 'UTF8') from kv
-                               where key >= '/hot/' and key < '/hot0'";
-                    let rows = session.query(sql, &[]).await.ok()?;
-                    Some(rows.iter().map(|row| (row.get::<_, String>(0), number(row.get(1)))).collect())
-                })
-            })
-        }
-        #[cfg(feature = "etcd")]
-        Side::Etcd(db, _) => {
-            use base64::Engine as _;
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let mut client: Option<etcd_client::Client> = None;
-            Box::new(move || {
-                runtime.block_on(async {
-                    if client.is_none() {
-                        client = Some(etcd_client::Client::connect([db.server.url()], None).await.ok()?);
-                    }
-                    let all = etcd_client::GetOptions::new().with_prefix();
-                    // A single range request reads one revision.
-                    let rows = client.as_mut()?.get(db.stored("/hot/"), Some(all)).await.ok()?;
-                    let row = |row: &etcd_client::KeyValue| {
-                        let value = base64::engine::general_purpose::STANDARD.decode(row.value()).ok()?;
-                        Some((row.key_str().ok()?.to_owned(), number(std::str::from_utf8(&value).ok()?)))
-                    };
-                    rows.kvs().iter().map(row).collect()
-                })
-            })
-        }
-        #[cfg(all(feature = "dynamodb", feature = "etcd"))]
-        Side::Dynamo(db, _) => table::looker(&db),
-    }
-}
-
+/// The version in the value of a hot key.
 pub fn number(value: &str) -> u64 {
     value.trim_start_matches('v').parse().unwrap()
 }

@@ -618,6 +618,8 @@ struct Sky {
     changed: Condvar,
     /// The number of bytes after which the proxy goes silent by itself; 0 for never.
     left: Mutex<usize>,
+    /// The text at which the proxy goes silent by itself, if a client sends it.
+    awaited: Mutex<Option<&'static str>>,
     /// Both sockets of each open connection.
     open: Mutex<Vec<Weak<[TcpStream; 2]>>>,
 }
@@ -630,6 +632,14 @@ impl Sky {
     /// Blocks while the proxy is silent, and returns the weather after that.
     fn after_silence(&self) -> Weather {
         *self.changed.wait_while(self.weather.lock().unwrap(), |weather| *weather == Weather::Silent).unwrap()
+    }
+
+    /// Looks at bytes of a client before they are forwarded.
+    fn asked(&self, bytes: &[u8]) {
+        let has = |text: &mut &str| bytes.windows(text.len()).any(|part| part == text.as_bytes());
+        if self.awaited.lock().unwrap().take_if(has).is_some() {
+            *self.weather.lock().unwrap() = Weather::Silent;
+        }
     }
 
     /// Counts forwarded bytes.
@@ -647,8 +657,8 @@ impl Proxy {
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (changed, left, open) = Default::default();
-        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, open });
+        let (changed, left, awaited, open) = Default::default();
+        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, awaited, open });
         let shared = Arc::clone(&sky);
         let target = Arc::new(Mutex::new(target));
         let aim = Arc::clone(&target);
@@ -667,7 +677,7 @@ impl Proxy {
                 open.push(Arc::downgrade(&sockets));
                 for from in 0..2 {
                     let (sockets, sky) = (Arc::clone(&sockets), Arc::clone(&shared));
-                    std::thread::spawn(move || pump(&sockets[from], &sockets[1 - from], &sky));
+                    std::thread::spawn(move || pump(&sockets[from], &sockets[1 - from], &sky, from == 0));
                 }
             }
         });
@@ -697,6 +707,11 @@ impl Proxy {
         *self.sky.left.lock().unwrap() = bytes;
     }
 
+    /// Makes the proxy go silent when a client sends this text, and hold that request back.
+    pub fn silent_at(&self, text: &'static str) {
+        *self.sky.awaited.lock().unwrap() = Some(text);
+    }
+
     /// Whether the proxy is silent.
     pub fn is_silent(&self) -> bool {
         self.sky.now() == Weather::Silent
@@ -708,10 +723,13 @@ impl Proxy {
     }
 }
 
-fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky) {
+fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
     let mut bytes = vec![0; 64 << 10];
     loop {
         let count = from.read(&mut bytes).unwrap_or(0);
+        if is_client {
+            sky.asked(&bytes[..count]);
+        }
         // A silent proxy also holds back the end of a connection.
         if sky.after_silence() == Weather::Cut || count == 0 || to.write_all(&bytes[..count]).is_err() {
             return close(from, to);

@@ -1,16 +1,17 @@
 //! Transactions of a hundred puts are never visible in part, and readers of the destination only see states that the
-//! source had. An independent client reads all keys at one revision, as often as it can, also during kills.
+//! source had. `etcdctl` reads every revision that the destination had, also during kills.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcd_client::{Client, GetOptions, KeyValue, Txn, TxnOp};
+use etcd_client::{Client, Txn, TxnOp};
 
+use super::super::observer::revisions;
 use super::Told;
-use crate::support::etcd::{self, Etcd};
+use crate::support::etcd::{Etcd, Release, Setup};
 use crate::support::etcddb::{EtcdDb, assert_near};
 use crate::support::port;
 use crate::support::program::{Site, get};
@@ -24,9 +25,13 @@ const PUTS: usize = 100;
 
 #[test]
 fn a_transaction_of_a_hundred_puts_is_never_seen_in_part() {
-    for (name, from, to) in [("new", etcd::source(), etcd::sink()), ("old", etcd::source(), etcd::old())] {
-        watched(name, from, to);
-    }
+    watched("old", Release::Old);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_transaction_of_a_hundred_puts_is_never_seen_in_part_in_the_newer_etcd() {
+    watched("new", Release::New);
 }
 
 /// Whether transaction `n` deletes its keys, as every ninth does.
@@ -40,7 +45,11 @@ fn state(n: u64) -> Vec<Option<u64>> {
     (0..SETS).map(last).collect()
 }
 
-fn watched(name: &str, from: &'static Etcd, to: &'static Etcd) {
+fn watched(name: &str, release: Release) {
+    // On a shared server, another test could compact the revisions before they are read.
+    let [from, to] = ["src", "dst"].map(|side| -> &'static Etcd {
+        Box::leak(Box::new(Etcd::start(&format!("whole-{name}-{side}"), release, &Setup::default())))
+    });
     let source = EtcdDb::empty(from, "whole");
     source.put("/other", b"0");
     let sink = EtcdDb::empty(to, "whole");
@@ -49,49 +58,35 @@ fn watched(name: &str, from: &'static Etcd, to: &'static Etcd) {
         &format!("etcd-whole-{name}"),
         &format!("name: whole-{name}\nsrc: {}\ndst: {}\nlisten: {listen}\n", source.yaml(), sink.yaml()),
     );
-    let mut program = Some(site.start("run", &[]));
+    let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (told, written, versions) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
-    let (begun, mut kills) = (Instant::now(), 0u64);
-    let seen = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| on_runtime(write(&source, &told, &written)));
-        let observer = scope.spawn(|| on_runtime(observe(&sink, &told, &versions)));
-        let over = Told(&told);
-        let (enough, lives) = (pick(40, 1_500), pick(2, 13));
-        loop {
-            let seen = versions.load(Ordering::Relaxed);
-            if seen >= enough || writer.is_finished() || observer.is_finished() {
-                break;
-            }
-            assert!(begun.elapsed() < pick(1, 10) * PATIENCE, "the observer sees too few versions\n{}", site.log());
-            if seen > enough * (kills + 1) / lives {
-                kills += 1;
-                program.take().unwrap().kill();
-                program = Some(site.start("run", &[]));
-            }
-            std::thread::sleep(Duration::from_millis(50));
+    program.kill();
+    let (told, written, kills) = (AtomicBool::new(false), AtomicU64::new(0), pick(2, 12));
+    let program = std::thread::scope(|scope| {
+        scope.spawn(|| on_runtime(write(&source, &told, &written)));
+        let _over = Told(&told);
+        for failpoint in ["commit-built", "commit-landed"].into_iter().cycle().take(kills) {
+            site.start_until(failpoint, pick(10, 120)).kill();
         }
-        drop(over);
-        writer.join().unwrap();
-        observer.join().unwrap()
+        site.start("run", &[])
     });
-    let seconds = begun.elapsed().as_secs_f64();
+    site.wait("the program answers", PATIENCE, || get(listen, "/livez").is_some());
     site.until_caught_up(PATIENCE);
     assert_near(&source.dump(), &sink.dump(), false);
     let page = get(listen, "/metrics").unwrap();
     let split = page.lines().find(|line| line.starts_with("driftless_split_transactions_total")).map(str::to_owned);
     assert!(split.as_ref().is_none_or(|line| line.ends_with(" 0")), "{split:?}");
     assert_eq!(site.log().matches("a gap").count(), 0, "{}", site.log());
-    assert!(program.unwrap().stop(PATIENCE).success(), "{}", site.log());
-    let (looks, whole) = (seen.looks, seen.versions.len());
+    assert!(program.stop(PATIENCE).success(), "{}", site.log());
+    let written = written.into_inner();
+    let states = assert_whole(revisions(&sink, "/whole/", 0), written);
+    [from, to].into_iter().for_each(Etcd::kill);
     figure(
         "5.4",
         "etcd-whole",
         format!(
-            "into etcd ({name}): {} transactions of {PUTS}, {looks} looks at one revision each ({:.0} a second), {whole} \
-             states seen, each one that the source had, none in part; {kills} kills",
-            written.load(Ordering::Relaxed),
-            looks as f64 / seconds
+            "into etcd ({name}): {written} transactions of {PUTS}; all {states} states of the copy were states of the \
+             source, none in part; {kills} kills"
         ),
     );
 }
@@ -120,40 +115,30 @@ async fn write(db: &EtcdDb, told: &AtomicBool, written: &AtomicU64) {
     }
 }
 
-#[derive(Default)]
-struct Seen {
-    looks: u64,
-    versions: BTreeSet<u64>,
-}
-
-async fn observe(sink: &EtcdDb, told: &AtomicBool, versions: &AtomicU64) -> Seen {
-    let mut client = Client::connect([sink.server.url()], None).await.unwrap();
-    let (mut seen, mut last) = (Seen::default(), 0);
-    while !told.load(Ordering::Relaxed) {
-        // A single range request reads one revision.
-        let options = GetOptions::new().with_prefix();
-        let rows = client.get(sink.stored("/whole/"), Some(options)).await.unwrap();
-        let found = sets(rows.kvs(), sink.stored("/whole/").len());
+/// Fails unless each revision left a state of the source, never an older one, and at last the state after transaction
+/// `written`. Returns the number of revisions.
+fn assert_whole(revisions: Vec<Vec<(String, Option<String>)>>, written: u64) -> usize {
+    let (mut rows, mut last, count) = (BTreeMap::new(), 0, revisions.len());
+    for writes in revisions {
+        rows.extend(writes);
+        let found = sets(&rows);
         let newest = found.iter().flatten().max().copied().unwrap_or(0);
         // The newest transaction may have been a delete.
         let known = (newest..=newest + 1).find(|n| state(*n) == found);
         let known = known.unwrap_or_else(|| panic!("the source never had {found:?}"));
         assert!(known >= last, "the copy went back from {last} to {known}");
         last = known;
-        seen.looks += 1;
-        seen.versions.insert(known);
-        versions.store(seen.versions.len() as u64, Ordering::Relaxed);
     }
-    seen
+    assert!(count > 1 && state(last) == state(written), "{count} revisions lead to transaction {last} of {written}");
+    count
 }
 
 /// The version of each set. All keys of a set must have the same one.
-fn sets(rows: &[KeyValue], prefix: usize) -> Vec<Option<u64>> {
+fn sets(rows: &BTreeMap<String, Option<String>>) -> Vec<Option<u64>> {
     let mut found: Vec<Vec<u64>> = vec![Vec::new(); SETS as usize];
-    for row in rows {
-        let set = usize::from(row.key()[prefix] - b'0');
-        let value = String::from_utf8(STANDARD.decode(row.value()).unwrap()).unwrap();
-        found[set].push(value.parse().unwrap());
+    for (key, value) in rows {
+        let set = usize::from(key.as_bytes()["/whole/".len()] - b'0');
+        found[set].extend(value.as_ref().map(|value| value.parse::<u64>().unwrap()));
     }
     let whole = |versions: Vec<u64>| {
         let first = versions.first().copied();
