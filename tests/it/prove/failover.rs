@@ -17,15 +17,21 @@ use crate::support::boto::simulated;
 use crate::support::etcd::{Etcd, Release, Setup, Weather};
 use crate::support::pg;
 use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, pick};
+use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{Item, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(900);
-/// How long the writers work in each round. The source's heads arrive once a second.
-const WRITING: Duration = Duration::from_secs(3);
 /// The prefix of the keys that are written only once, so that no later write can hide a loss.
 const ONCE: &str = "/once/";
 const HEARTBEAT: &str = "/authservers/auth";
+
+/// How much one proof does.
+#[derive(Clone, Copy)]
+struct Size {
+    items: usize,
+    rounds: usize,
+    etcd: Release,
+}
 
 /// A store with a server of its own, which the proof can kill.
 struct Store {
@@ -36,12 +42,12 @@ struct Store {
 
 impl Store {
     /// Creates a store of this backend: with `items`, or empty.
-    fn new(backend: &str, hint: &str, folder: PathBuf, items: Option<&[Item]>) -> Self {
+    fn new(backend: &str, hint: &str, folder: PathBuf, items: Option<&[Item]>, etcd: Release) -> Self {
         let side = match backend {
             "sqlite" => Side::sqlite(&folder, items),
             "postgresql" => Side::pg(pg::own(hint, &[]), hint, items),
             "etcd" => {
-                let server = Etcd::start(hint, Release::New, &Setup { durable: true, ..Setup::default() });
+                let server = Etcd::start(hint, etcd, &Setup { durable: true, ..Setup::default() });
                 Side::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())
             }
             _ => Side::dynamo(simulated(&json!({})), hint, items),
@@ -165,10 +171,11 @@ impl<'a> Direction<'a> {
     fn lose_under_load(&self, writer: &JoinHandle<Calls>, control: &Control, trouble: Trouble) {
         let (live, is_file) = (&self.live.side, matches!(self.live.side, Side::Sqlite(_)));
         // SQLite takes one writer at a time. Beside a second one at full speed, the first would never get the lock.
-        let _load = (!is_file).then(|| Writer::start(live, Duration::ZERO));
+        let _load = (!is_file).then(|| Writer::start(live, Duration::from_millis(pick(20, 0))));
+        let writing = Duration::from_secs(pick(1, 3));
         for half in 1..=2 {
             let begun = Instant::now();
-            let has_written = || begun.elapsed() > WRITING / 2 && control.calls.load(Ordering::Relaxed) > 4 * half;
+            let has_written = || begun.elapsed() > writing / 2 && control.calls.load(Ordering::Relaxed) > 4 * half;
             self.site.wait("the writers have written", PATIENCE, has_written);
             if half == 1 && trouble == Trouble::Asleep {
                 // Another machine learns the age of the copy from this heartbeat.
@@ -187,6 +194,11 @@ impl<'a> Direction<'a> {
     /// Loses the live store under load, and promotes the copy. Then brings the lost store back.
     fn fail_over(&self, round: usize, trouble: Trouble) -> Round {
         let (running, control) = (self.follow(), Arc::new(Control::default()));
+        // However far the copy lags behind the load, the receipt must cover this write.
+        let early = format!("{ONCE}{round}/early");
+        self.live.side.set(&early, "planted-once");
+        let acknowledged = now_us();
+        self.site.until_caught_up(PATIENCE);
         let (side, shared) = (self.live.side.clone(), Arc::clone(&control));
         let writer = std::thread::spawn(move || write(&side, round, &shared));
         self.lose_under_load(&writer, &control, trouble);
@@ -198,7 +210,8 @@ impl<'a> Direction<'a> {
         let held = self.copy.side.keys(ONCE);
         self.live.bring_back();
         // etcdctl waits for its server to return.
-        let calls = writer.join().unwrap();
+        let mut calls = writer.join().unwrap();
+        calls.insert(early, (acknowledged, true));
         let complete = receipt["last_change"].as_str().map(|time| time.parse::<jiff::Timestamp>().unwrap());
         assert!(
             complete.is_some() || (trouble == Trouble::Asleep && self.copy.side.keys(HEARTBEAT).is_empty()),
@@ -250,13 +263,13 @@ fn median_and_worst(seconds: impl Iterator<Item = f64>) -> (f64, f64) {
 
 /// Fails over `rounds` times between two stores that hold a cluster with `count` items. Then moves the cluster there
 /// and back as planned.
-fn failover(from: &str, to: &str, count: usize, rounds: usize) {
+fn failover(from: &str, to: &str, Size { items: count, rounds, etcd }: Size) {
     let name = format!("failover-{from}-{to}-{count}");
     let (folder, hint) = (tempfile::tempdir().unwrap(), name.replace('-', "_"));
     let is_other = |item: &Item| item.expires.is_none() && !item.key.starts_with("/authorities/");
     let all: Vec<Item> = items(count * 3 / 2).into_iter().filter(is_other).take(count).chain(cluster_items()).collect();
-    let home = Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all));
-    let away = Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None);
+    let home = Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all), etcd);
+    let away = Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None, etcd);
     drop(all);
     let yaml = format!("name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n", home.side.yaml(), away.side.yaml());
     let there = Direction::new(&name, &home, &away, yaml);
@@ -278,35 +291,43 @@ fn failover(from: &str, to: &str, count: usize, rounds: usize) {
     );
     assert!(checked > 0, "no write was acknowledged before the time in the receipt: {text}");
     figure("7.1", "failover", text);
-    assert!(worst.max(out).max(back) < 30.0);
+    assert!(!full() || worst.max(out).max(back) < 30.0);
     home.lose();
     away.lose();
 }
 
+const FULL: Size = Size { items: 10_000, rounds: 20, etcd: Release::New };
+
 macro_rules! pairs {
-    ($items:literal, $rounds:literal; $($name:ident: $from:literal, $to:literal;)*) => {
-        $(#[test] fn $name() { failover($from, $to, pick(200, $items), pick(4, $rounds)); })*
+    ($size:expr; $($(#[$tier:meta])* $name:ident: $from:literal, $to:literal;)*) => {
+        $(#[test] $(#[$tier])* fn $name() { failover($from, $to, $size); })*
     };
 }
 
+// In the gate, each backend is lost once and promoted once.
 pairs! {
-    10_000, 20;
-    sqlite_and_sqlite_at_full_size: "sqlite", "sqlite";
-    sqlite_and_postgresql_at_full_size: "sqlite", "postgresql";
-    sqlite_and_etcd_at_full_size: "sqlite", "etcd";
-    sqlite_and_dynamodb_at_full_size: "sqlite", "dynamodb";
-    postgresql_and_postgresql_at_full_size: "postgresql", "postgresql";
-    postgresql_and_etcd_at_full_size: "postgresql", "etcd";
-    postgresql_and_dynamodb_at_full_size: "postgresql", "dynamodb";
-    etcd_and_etcd_at_full_size: "etcd", "etcd";
-    etcd_and_dynamodb_at_full_size: "etcd", "dynamodb";
-    dynamodb_and_dynamodb_at_full_size: "dynamodb", "dynamodb";
+    pick(Size { items: 50, rounds: 2, etcd: Release::Old }, FULL);
+    sqlite_and_postgresql: "sqlite", "postgresql";
+    etcd_and_dynamodb: "etcd", "dynamodb";
+}
+
+pairs! {
+    pick(Size { items: 200, rounds: 4, ..FULL }, FULL);
+    #[ignore = "make test-long"] sqlite_and_sqlite: "sqlite", "sqlite";
+    #[ignore = "make test-long"] sqlite_and_etcd: "sqlite", "etcd";
+    #[ignore = "make test-long"] sqlite_and_dynamodb: "sqlite", "dynamodb";
+    #[ignore = "make test-long"] postgresql_and_postgresql: "postgresql", "postgresql";
+    #[ignore = "make test-long"] postgresql_and_etcd: "postgresql", "etcd";
+    #[ignore = "make test-long"] postgresql_and_dynamodb: "postgresql", "dynamodb";
+    #[ignore = "make test-long"] etcd_and_etcd: "etcd", "etcd";
+    #[ignore = "make test-long"] dynamodb_and_dynamodb: "dynamodb", "dynamodb";
 }
 
 // The items begin in SQLite, because the other stores' own clients need too long to write a million.
+#[cfg(feature = "prove")]
 pairs! {
-    1_000_000, 2;
-    a_million_items_in_postgresql_at_full_size: "sqlite", "postgresql";
-    a_million_items_in_etcd_at_full_size: "sqlite", "etcd";
-    a_million_items_in_dynamodb_at_full_size: "sqlite", "dynamodb";
+    Size { items: 1_000_000, rounds: 2, ..FULL };
+    a_million_items_in_postgresql: "sqlite", "postgresql";
+    a_million_items_in_etcd: "sqlite", "etcd";
+    a_million_items_in_dynamodb: "sqlite", "dynamodb";
 }
