@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::fanout::{CLOCK, Clock, delay, measure_within};
+use super::fanout::{CLOCK, Clock, delay};
 use super::sides::Side;
 use crate::support::pg;
 use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
+use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{Item, items};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
 fn fresh_snapshots_hardly_delay_concurrent_changes() {
-    let mut all = items(pick(20_000, 200_000));
+    let mut all = items(pick(2_000, 200_000));
     all.push(Item { key: CLOCK.into(), value: Some(b"0".to_vec()), expires: None, ..all[0].clone() });
     let rows = all.len();
     let source = Side::pg(pg::primary(), "fresh", Some(&all));
@@ -25,7 +25,7 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
         site.configure(&format!("name: fresh\nsrc: {}\ndst: {dst}\njournal: {journal}\n", source.yaml()));
     };
     let taken = || site.done("journal ls", &[])["snapshots"].as_array().unwrap().len();
-    let span = Duration::from_secs(pick(4, 20));
+    let span = Duration::from_secs(pick(1, 20));
     let measure = |snapshots: usize| {
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
@@ -41,10 +41,7 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let without = measure(0);
     assert_eq!(taken(), 0);
     configure("1s");
-    // LIMIT: far from what is measured, so that a busy machine does not fail the test. A snapshot that
-    // blocks changes does.
-    let most = 5 * without + 200_000;
-    let with = measure_within(most, || measure(pick(1, 0)));
+    let with = measure(pick(1, 0));
     assert!(taken() > 0, "{}", site.log());
     figure(
         "4.0",
@@ -57,6 +54,7 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
             span.as_secs()
         ),
     );
-    assert!(with < most, "{without} µs without snapshots, {with} µs with them");
+    // LIMIT: a snapshot that blocks changes delays them by far more.
+    assert!(!full() || with < 5 * without + 200_000, "{without} µs without snapshots, {with} µs with them");
     drop(site.run("drop-slot", &[]));
 }

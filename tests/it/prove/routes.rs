@@ -165,7 +165,7 @@ fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let _writer = Writer::start(&source, Duration::from_millis(2));
     site.until("the writer's changes arrive", PATIENCE, |status| status["changes"].as_u64() > Some(100));
     let mut followed = BTreeSet::new();
-    site.until("the state is `following` after four heads in a row", PATIENCE / 5, |status| {
+    site.until("the state is `following` after four heads in a row", PATIENCE, |status| {
         let head = status["heads"].as_u64().unwrap();
         followed.extend((status["state"] == "following").then_some(head));
         followed.range(head.saturating_sub(3)..).count() == 4

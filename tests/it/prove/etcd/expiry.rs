@@ -166,7 +166,7 @@ impl Ground {
 }
 
 #[test]
-fn leased_keys_expire_in_every_copy_neither_early_nor_twice_at_full_size() {
+fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
     let server: &'static Etcd = Box::leak(Box::new(Etcd::start("expiry", Release::New, &Setup::default())));
     let mut ground = Ground { source: EtcdDb::create(server, "expiry", &items(100)), lives: Lives::new() };
     let folder = tempfile::tempdir().unwrap();

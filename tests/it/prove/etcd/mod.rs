@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 mod chaos;
+#[cfg(feature = "prove")]
 mod expiry;
 mod quiet;
 mod whole;

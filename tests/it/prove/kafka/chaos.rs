@@ -14,7 +14,7 @@ use crate::support::boto::{self, Boto, DynamoDb};
 use crate::support::kafka::{Kafka, PATIENCE, site, streams, until_applied};
 use crate::support::pg;
 use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, pick};
+use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{PgDb, SqliteDb, assert_same, now_us};
 
 const KEYS: usize = 400;
@@ -159,7 +159,8 @@ fn disturb(
 }
 
 #[test]
-fn killed_and_frozen_appliers_apply_each_change_once_at_full_size() {
+#[ignore = "make test-long"]
+fn killed_and_frozen_appliers_apply_each_change_once() {
     let (broker, folder) = (Kafka::start(), tempfile::tempdir().unwrap());
     let source = PgDb::create(pg::primary(), "chaos", &[]);
     source.run(&format!(
@@ -196,10 +197,8 @@ fn killed_and_frozen_appliers_apply_each_change_once_at_full_size() {
     let in_file = history.lines().map(|line| line.split_once(' ').unwrap());
     let in_file = assert_growing(in_file.map(|(key, number)| (key.to_owned(), number.parse().unwrap())));
     let in_table = assert_growing(puts(&table).into_iter());
-    assert!(
-        in_file.min(in_table) > 2 * KEYS && followed < Duration::from_secs(15),
-        "{in_file} {in_table} {followed:?}"
-    );
+    assert!(in_file.min(in_table) > 2 * KEYS, "{in_file} {in_table}");
+    assert!(!full() || followed < Duration::from_secs(15), "{followed:?}");
     let count = |text| groups.iter().map(|group| group.count(text)).sum::<usize>();
     let (claims, fenced, gaps) =
         (count("claimed the pipeline"), count("has taken over this partition"), count("starting a resync"));

@@ -25,7 +25,7 @@ fn connector(topic: &str, sink: &PgDb, table: &str, key: &str) -> String {
 }
 
 #[test]
-fn debeziums_jdbc_sink_gets_the_same_rows_at_full_size() {
+fn debeziums_jdbc_sink_gets_the_same_rows() {
     let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
     let (cluster, tables) = (PgDb::create(pg::primary(), "items", &items(5_000)), PgDb::empty(pg::primary(), "rows"));
     let rows = "select n, n % 2 = 0, n * 10000000000, n / 7.0, date '1960-01-01' + n, now() + n * interval '1.5 s',

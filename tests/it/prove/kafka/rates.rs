@@ -161,7 +161,7 @@ fn rates<const N: usize>(count: usize, warm_up: usize, round: impl FnMut() -> [D
 }
 
 #[test]
-fn both_halves_keep_up_with_bare_clients_at_full_size() {
+fn both_halves_keep_up_with_bare_clients() {
     let (runtime, commits) =
         (tokio::runtime::Runtime::new().unwrap(), (0..pick(1, 10)).map(commit).collect::<Vec<_>>());
     let (count, mut least) = (commits.len() * COMMIT, f64::MAX);
@@ -202,7 +202,7 @@ fn narrow_link(target: u16) -> u16 {
 }
 
 #[test]
-fn three_processes_apply_faster_than_one_at_full_size() {
+fn three_processes_apply_faster_than_one() {
     let (source, rows) = (PgDb::create(pg::primary(), "scale", &items(100)), pick(5_000, 100_000));
     let (topic, port) = (name("scale"), pg::secondary().port);
     let side = kafka::shared().yaml(&topic, ", partitions: 6");
