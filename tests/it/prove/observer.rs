@@ -220,9 +220,10 @@ impl Decoded {
         transactions
     }
 
-    /// The value of a column in a row such as `public.t: UPDATE: id[integer]:7`. It must not contain a space.
+    /// The newest value of a column in a row such as `public.t: UPDATE: id[integer]:7`. It must not contain a space.
     pub fn column<'a>(row: &'a str, name: &str) -> Option<&'a str> {
-        row.split_once(&format!(" {name}["))?.1.split_once("]:")?.1.split(' ').next()
+        // An update may show the old row first.
+        row.rsplit_once(&format!(" {name}["))?.1.split_once("]:")?.1.split(' ').next()
     }
 
     pub fn end(db: &PgDb) {
@@ -238,7 +239,11 @@ fn hot_rows(rows: &[String]) -> Commit {
     };
     let write = |row: &String| {
         let key = text(Decoded::column(row, "key").unwrap_or_else(|| panic!("a change without a key: {row}")));
-        let version = || Decoded::column(row, "value").map_or(0, |value| number(&text(value)));
+        let version = || {
+            Decoded::column(row, "value")
+                .filter(|_| !row.contains(": DELETE: "))
+                .map_or(0, |value| number(&text(value)))
+        };
         key.starts_with("/hot/").then(|| (key.clone(), version()))
     };
     Commit { writes: rows.iter().filter(|row| row.starts_with("public.kv:")).filter_map(write).collect(), at: None }
@@ -319,13 +324,13 @@ fn planted_faults_are_found_in_sqlite() {
 }
 
 #[test]
-#[should_panic(expected = "SQLite has counted other transactions")]
 fn a_transaction_that_bypasses_the_lane_is_found_in_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let (side, _) = file_with_lane(folder.path());
     let observer = Observer::start(&side);
     side.set("/hot/000/a", "v1");
-    observer.finish();
+    let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| observer.position())).unwrap_err();
+    assert!(panic.downcast_ref::<String>().unwrap().contains("SQLite has counted other transactions"));
 }
 
 #[test]
