@@ -2,13 +2,11 @@
 
 use std::io::Write as _;
 use std::process::Stdio;
-use std::time::Duration;
 
 use crate::support::pg::{self, Pg};
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 /// An empty destination, a source with a table `t` of one row, and a site that replicates between them.
 fn route(name: &str) -> (PgDb, PgDb, Site) {
@@ -40,7 +38,7 @@ fn assert_alike(source: &PgDb, sink: &PgDb) {
 /// Waits until these queries give the same result on both sides. A gap and its resync can take a minute.
 fn until_alike(source: &PgDb, sink: &PgDb, site: &Site, rows: &[&str]) {
     for sql in rows {
-        site.wait(sql, 2 * PATIENCE, || sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql)));
+        site.wait(sql, PATIENCE, || sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql)));
     }
     site.until_caught_up(PATIENCE);
 }
@@ -284,14 +282,14 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     let update = || source.server.try_psql(&source.name, "update t set v = v || '!' where id = 1");
     // `create index concurrently` takes the same lock, perhaps for hours.
     let mut builder = source.psql();
-    builder.args(["-c", "begin; lock table t in share update exclusive mode", "-c", "select pg_sleep(60)"]);
+    builder.args(["-c", "begin; lock table t in share update exclusive mode", "-c", "select pg_sleep(3600)"]);
     source.run("alter table t drop constraint t_pkey");
     let mut builder = builder.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let sleeping = "from pg_stat_activity where query = 'select pg_sleep(60)' and datname = current_database()";
+    let sleeping = "from pg_stat_activity where query = 'select pg_sleep(3600)' and datname = current_database()";
     site.wait("the table is locked", PATIENCE, || source.run(&format!("select count(*) {sleeping}")) == "1");
     // This change makes the stream wait for the lock, too.
     source.run("insert into t values (2, 'b')");
-    site.wait("the source accepts updates again", PATIENCE / 3, || update().is_ok());
+    site.wait("the source accepts updates again", PATIENCE, || update().is_ok());
     source.run(&format!("select pg_terminate_backend(pid) {sleeping}"));
     builder.wait().unwrap();
     let told = |status: &serde_json::Value| status["reason"].as_str().is_some_and(|why| why.contains("public.t"));

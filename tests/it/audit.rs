@@ -1,7 +1,6 @@
 //! `layout: audit`: Teleport's audit events between DynamoDB and PostgreSQL, as boto3 and `psql` see them.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use driftless::commands::route::Route;
 use driftless::config::{self, Config};
@@ -13,8 +12,7 @@ use crate::support::audit::Kind::{Dynamodb, Postgresql};
 use crate::support::audit::{APP, Kind, Log, NIL, event, events, item};
 use crate::support::program::Site;
 use crate::support::teleport::PG_SCHEMA;
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 fn parse(text: &str) -> Result<Config, String> {
     config::parse("clone.yaml", text, &Process).map_err(|error| error.to_string())
@@ -26,16 +24,19 @@ fn assert_checked(site: &Site) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back_has_each_event_once() {
     there_and_back(Dynamodb, Postgresql);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_to_dynamodb_and_back_has_each_event_once() {
     there_and_back(Postgresql, Dynamodb);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_to_postgresql_and_back_keeps_the_last_events_of_the_old_store() {
     there_and_back(Postgresql, Postgresql);
 }

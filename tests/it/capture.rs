@@ -1,12 +1,9 @@
 //! `capture` reads a source into its journal. A sink that was down then catches up from the journal.
 
-use std::time::Duration;
-
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 /// The number of gaps of the first pipeline, from `status`.
 fn gaps(site: &Site) -> u64 {

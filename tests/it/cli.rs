@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::program::{Finished, Site};
+use crate::support::until::PATIENCE;
 
 /// A password that must not appear in any output.
 const PLANTED: &str = "planted-password-in-a-config-51c9";
@@ -449,7 +450,7 @@ fn a_second_configuration_with_the_same_name_is_refused() {
     let _taken = std::net::TcpListener::bind("127.0.0.1:9464");
     route("first", "# no listen:\n");
     let running = site.start("run", &[]);
-    site.until_caught_up(Duration::from_secs(60));
+    site.until_caught_up(PATIENCE);
     assert!(site.log().contains("metrics and status are served at 127.0.0.1:"), "{}", site.log());
     route("second", "");
     let refused = site.run("clone", &[]);
@@ -460,5 +461,5 @@ fn a_second_configuration_with_the_same_name_is_refused() {
         "{}",
         refused.stderr
     );
-    assert!(running.stop(Duration::from_secs(60)).success());
+    assert!(running.stop(PATIENCE).success());
 }

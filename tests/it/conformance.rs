@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::until::PATIENCE;
 use driftless::backends::memory;
 use driftless::error::{Fault, Result};
 use driftless::model::{
@@ -95,7 +96,7 @@ impl Rig {
 
     async fn tail(&self, from: &Checkpoint, pool: &Pool) -> Box<dyn Tail> {
         // A source that allows only one reader needs a moment to notice that the previous reader is gone.
-        let patience = std::time::Instant::now() + Duration::from_secs(20);
+        let patience = std::time::Instant::now() + PATIENCE;
         loop {
             match self.source.tail(from, pool).await {
                 Ok(tail) => return tail,
@@ -162,9 +163,6 @@ fn at(n: u32) -> Checkpoint {
 fn commit(number: u64, batches: &[&Arc<Batch>], upto: Checkpoint) -> Arc<Commit> {
     Arc::new(Commit { number, changes: changes_of(batches), forget: vec![], upto })
 }
-
-/// LIMIT: how long a source may take to report its head, or a tail to reach it.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Asks the source for its head while it reads the tail, as the engine does. A source may learn its head from
 /// the tail, and the tail advances only while it is read. Each read is cancelled as soon as it has to wait, and
@@ -566,7 +564,7 @@ pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
     let (rig, name) = (&rig, &rig.stream);
     let heartbeat = |epoch| async move {
         let heartbeat = rig.sink.heartbeat(name, 0, epoch);
-        tokio::time::timeout(Duration::from_secs(10), heartbeat).await.expect("a heartbeat must not block").unwrap();
+        tokio::time::timeout(PATIENCE, heartbeat).await.expect("a heartbeat must not block").unwrap();
         rig.record().await
     };
     for other in [0, taken.epoch + 1] {

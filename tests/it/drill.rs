@@ -71,6 +71,7 @@ fn servers(site: &Site) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn auth_server_runs_on_a_copy_in_each_backend() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());

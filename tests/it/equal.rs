@@ -1,12 +1,9 @@
 //! What `verify` calls equal, checked with `psql`: it never reports equality for data that it has not compared.
 
-use std::time::Duration;
-
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 /// Two databases, the source with these tables, and a site that copies the tables that match `patterns`.
 fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, Site) {

@@ -5,9 +5,7 @@ use std::time::Duration;
 use crate::support::pg::{self, Pg};
 use crate::support::program::{Running, Site};
 use crate::support::teleport::{Item, PgDb, SqliteDb, items};
-use crate::support::until::until;
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::{PATIENCE, until};
 
 fn item(key: &str) -> Item {
     Item { key: key.into(), value: Some(b"planted-item".to_vec()), ..items(1).remove(0) }
@@ -128,8 +126,8 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
 fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     let (source, sink) = (PgDb::empty(pg::primary(), "taken"), PgDb::empty(pg::secondary(), "taken"));
     source.run("create table t (id int primary key)");
-    // The server's default. Without a takeover, the first process would keep the slot for that long.
-    source.run(&format!("alter database {} set wal_sender_timeout = '60s'", source.name));
+    // Without a takeover, the first process would keep the slot for longer than the test waits.
+    source.run(&format!("alter database {} set wal_sender_timeout = '1h'", source.name));
     let yaml = format!(
         "name: taken-slot\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [public.t] }}\n\
          dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
@@ -142,7 +140,7 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     frozen.freeze();
     let program = second.start("run", &[]);
     source.run("insert into t values (1)");
-    second.wait("the second process follows before the server times out", Duration::from_secs(40), || {
+    second.wait("the second process follows before the server times out", PATIENCE, || {
         sink.run("select count(*) from t") == "1"
     });
     frozen.kill();

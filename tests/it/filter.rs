@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -11,8 +10,7 @@ use crate::prove::sides::Side;
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::{FUTURE, Item, assert_same, expected, now_us, uuid};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// A route between two stores, with a folder for SQLite files.
 struct Route {

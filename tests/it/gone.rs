@@ -1,8 +1,6 @@
 //! The source's region is lost, so only the journal still has changes. The runbook promotes the copy once `status` has
 //! not changed for two minutes. The copy must have everything by then, even after a restart.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::sqlite::Locked;
@@ -13,8 +11,7 @@ use crate::support::program::Site;
 use crate::support::simulated::Simulated;
 use crate::support::teleport::{PgDb, SqliteDb, items};
 use crate::support::timing::timing;
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// A source and the proxy in front of it.
 struct Region {

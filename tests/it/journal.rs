@@ -3,7 +3,6 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -11,8 +10,7 @@ use crate::support::program::{Running, Site};
 use crate::support::scale::PLANTED;
 use crate::support::secrets::leaks;
 use crate::support::teleport::{Item, SqliteDb, items, uuid};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// A source with one sink for each name, and its journal.
 struct Captured {

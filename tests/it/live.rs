@@ -1,7 +1,5 @@
 //! P11: driftless never writes to a destination on which an auth server runs.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::support::boto::{DynamoDb, simulated};
@@ -10,8 +8,7 @@ use crate::support::etcddb::EtcdDb;
 use crate::support::pg;
 use crate::support::program::{Finished, Site};
 use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 fn item(key: &str, value: &[u8], expires: Option<i128>) -> Item {
     Item { key: key.into(), value: Some(value.to_vec()), expires, revision: REVISION.into() }

@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::program::Site;
 use crate::support::s3::{S3, assert_same, contents, pipeline, session, site};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 fn uri(folder: &Path) -> String {
     format!("file://{}", folder.display())

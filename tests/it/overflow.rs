@@ -3,14 +3,14 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::figure;
 use crate::support::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(180);
 const LIMIT: u64 = 64 << 20;
 
 /// Blocks all other writers of a SQLite file until dropped.
@@ -91,6 +91,7 @@ impl Setting {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_journal_releases_the_slot_while_the_sink_is_down() {
     let setting = Setting::new();
     let (site, source, sink) = (&setting.site, &setting.source, &setting.sink);

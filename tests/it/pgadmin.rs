@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 
 use crate::support::pg;
 use crate::support::timing::pg_options;
-use crate::support::until::until;
+use crate::support::until::{PATIENCE, until};
 
 /// A database with one table, and the options of a stream that reads it.
 struct Fixture {
@@ -113,10 +113,7 @@ async fn a_pin_waits_only_for_transactions_that_were_already_open() {
     let other = f.endpoint.session(&Session::WRITE).await.unwrap();
     other.batch_execute("begin; insert into a values (8, 'later')").await.unwrap();
     writer.batch_execute("commit").await.unwrap();
-    tokio::time::timeout(Duration::from_secs(20), pin)
-        .await
-        .expect("the pin must not wait for later transactions")
-        .unwrap();
+    tokio::time::timeout(PATIENCE, pin).await.expect("the pin must not wait for later transactions").unwrap();
     other.batch_execute("rollback").await.unwrap();
 }
 
@@ -160,7 +157,7 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
     let made = lines.during(async {
         let create = slot::create(&mut conn, &client, "blocked_slot", Duration::from_millis(200));
         tokio::pin!(create);
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + PATIENCE;
         while !lines.text().contains(&format!("process {pid} (open for")) {
             assert!(Instant::now() < deadline, "the log names no process: {}", lines.text());
             assert!(tokio::time::timeout(Duration::from_millis(100), create.as_mut()).await.is_err());
@@ -195,7 +192,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
         assert_eq!(error.fault(), fault, "{error}");
         assert!(error.to_string().contains("reads the slot"), "{error}");
         drop(reader);
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + PATIENCE;
         while f.slot("active") == "t" {
             assert!(Instant::now() < deadline);
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -241,7 +238,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
     server.psql("postgres", "create table a (id int primary key, v text)");
     let first = pin::pin(&endpoint, &options, &names(&["a"]), false).await.unwrap();
     let client = endpoint.session(&Session::ADMIN).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + PATIENCE;
     let state = loop {
         server.psql("postgres", "insert into a values (1, '') on conflict do nothing");
         server.psql("postgres", "select pg_switch_wal()");

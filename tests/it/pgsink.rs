@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::support::pg::{self, Pg};
 use crate::support::timing::pg_options;
-use crate::support::until::until;
+use crate::support::until::{PATIENCE, until};
 
 const STREAM: &str = "s";
 
@@ -268,7 +268,7 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
     let commits = [vec![put(&first, &row), put(&other, &row)], vec![delete(&first, "1"), delete(&other, "1")]];
     let commits = commits.into_iter().zip(1..).map(|(rows, number)| writer.commit(commit(number, rows)));
     let answers = futures_util::future::join_all(commits);
-    for answer in tokio::time::timeout(Duration::from_secs(20), answers).await.unwrap() {
+    for answer in tokio::time::timeout(PATIENCE, answers).await.unwrap() {
         answer.unwrap();
     }
     assert_eq!(server.psql(&database, "select (select count(*) from t) + (select count(*) from other)"), "0");
@@ -1491,8 +1491,8 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
 }
 
 async fn heartbeats(sink: &PgSink, epoch: u64) {
-    let (stream, patience) = (StreamId::new(STREAM), Duration::from_secs(5));
-    let heartbeat = tokio::time::timeout(patience, sink.heartbeat(&stream, 0, epoch));
+    let stream = StreamId::new(STREAM);
+    let heartbeat = tokio::time::timeout(PATIENCE, sink.heartbeat(&stream, 0, epoch));
     heartbeat.await.expect("a heartbeat must not wait for a lock").unwrap();
 }
 

@@ -14,9 +14,7 @@ use driftless::source::{Source, Tail};
 
 use crate::support::pg::{self, Pg};
 use crate::support::timing::pg_options;
-
-/// The longest wait for anything that must arrive.
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::support::until::PATIENCE;
 
 /// A server that streams transactions before their commit.
 fn streaming() -> &'static Pg {

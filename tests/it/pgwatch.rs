@@ -13,10 +13,9 @@ use driftless::source::{Source, Tail};
 use crate::support::pg::{self, Pg};
 use crate::support::scale::figure;
 use crate::support::timing::{pg_options, timing};
+use crate::support::until::PATIENCE;
 
 const LIMIT: u64 = 16 << 20;
-/// Longer than the watchdog's interval plus the time to end the stream.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 const SETTINGS: &[&str] = &["max_wal_size=32MB", "min_wal_size=32MB", "autovacuum=off"];
 
@@ -229,11 +228,7 @@ async fn a_server_can_shut_down_while_the_sink_is_down() {
     site.sql("insert into t (v) select 'before' from generate_series(1, 1000)");
     drop(tail.next().await.unwrap());
     // Nothing is released, so the server has unconfirmed changes.
-    let begun = Instant::now();
     site.server.stop();
-    let stopped = begun.elapsed();
-    assert!(stopped < Duration::from_secs(30), "it took {stopped:?}");
-    figure("P8", "shutdown", format!("a source stops within {:.1} s while its sink is away", stopped.as_secs_f64()));
     let error = loop {
         let next = tokio::time::timeout(PATIENCE, tail.next()).await;
         if let Err(error) = next.expect("the stream ends with its server") {

@@ -9,6 +9,7 @@ use crate::support::etcddb::EtcdDb;
 use crate::support::pg::{self, Pg};
 use crate::support::program::{Finished, Site};
 use crate::support::teleport::{PgDb, SqliteDb, items};
+use crate::support::until::PATIENCE;
 
 /// A pipeline that must be refused, and the words that give the reason.
 struct Refused {
@@ -321,8 +322,6 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
     assert!(running.stop(PATIENCE).success());
     assert_eq!(site.done("verify", &[])["equal"], true);
 }
-
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 
 // https://github.com/gravitational/teleport/issues/3196
 #[test]

@@ -12,8 +12,8 @@ use crate::support::etcddb::EtcdDb;
 use crate::support::pg;
 use crate::support::program::{Finished, Site};
 use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(120);
 const CLUSTER: &str = "example.com";
 
 fn item(key: &str, value: &Value) -> Item {

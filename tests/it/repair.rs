@@ -3,13 +3,12 @@
 
 use std::io::Write as _;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {
@@ -107,6 +106,7 @@ fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn tables_with_a_locale_key_order_are_resynced_during_writes() {
     let (source, sink) = (PgDb::empty(pg::primary(), "collated"), PgDb::empty(pg::secondary(), "collated"));
     source.run(

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::restore::{Db, PATIENCE, Past};
+use crate::restore::{Db, Past};
 use crate::support::pg;
 use crate::support::scale::PLANTED;
 use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us, uuid};
+use crate::support::until::PATIENCE;
 
 /// A destination with the state of a moment.
 fn restored(past: &Past, name: &str, moment: usize) -> Db {

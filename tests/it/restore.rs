@@ -9,8 +9,7 @@ use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{PLANTED, pick};
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
-
-pub const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// A SQLite or PostgreSQL backend.
 pub enum Db {
@@ -260,35 +259,14 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
 #[test]
 fn a_killed_restore_continues_only_to_the_same_moment() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(pick(20_000, 100_000))));
+    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(pick(2_000, 100_000))));
     let past = Past::made("restore-killed", source, 2, Db::write);
     let (first, second) = (&past.moments[0], &past.moments[1]);
-    let mut number = 0;
-    let dst = loop {
-        number += 1;
-        assert!(number < 30, "each restore ended before it could be killed\n{}", past.site.log());
-        let dst = past.empty(&format!("dst-{number}"));
-        past.aim(&dst, "");
-        let mut program: Running = past.site.start("restore", &["--at", &first.at]);
-        let Db::Sqlite(db) = &dst else { unreachable!() };
-        let sql = "select count(*) from sqlite_schema where name = 'driftless_lane'";
-        let has_written = || {
-            db.file().exists()
-                && db.query(sql) == "1"
-                && db.query("select count(*) from kv where key like '/apps/%'") != "0"
-        };
-        // The restore removes its records when it ends, so this state passes quickly.
-        let begun = std::time::Instant::now();
-        while program.is_running() && !has_written() {
-            assert!(begun.elapsed() < PATIENCE, "the restore writes no items\n{}", past.site.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        program.kill();
-        dst.recover();
-        if dst.residue() != "" {
-            break dst;
-        }
-    };
+    let dst = past.empty("dst");
+    past.aim(&dst, "");
+    past.site.spawn_until(past.site.command("restore", &["--at", &first.at]), "commit-landed", 1).kill();
+    dst.recover();
+    assert_ne!(dst.residue(), "", "the restore has not ended");
     let refused = past.site.run("restore", &["--at", &second.at]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(refused.stderr.contains(&format!("restore --at {}", first.at)), "{}", refused.stderr);

@@ -3,7 +3,6 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::pgconn;
 use crate::prove::sides::Side;
@@ -11,8 +10,7 @@ use crate::support::pg::{self, Pg};
 use crate::support::program::Site;
 use crate::support::secrets::{CANARY, leaks, of_driftless};
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// Fails if a secret has leaked from a site's programs, from their pages, or from servers because of them.
 fn assert_silent(site: &Site, servers: &[&Pg]) {
@@ -36,6 +34,7 @@ fn assert_private(folder: &Path) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn no_secret_leaks_from_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(1_500)));
@@ -57,6 +56,7 @@ fn no_secret_leaks_from_postgresql_to_sqlite() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn no_secret_leaks_from_postgresql_to_postgresql() {
     let source = Side::pg(pg::primary(), "secrets_pp", Some(&items(1_500)));
     route("pp", &source, &Side::pg(pg::secondary(), "secrets_pp", None));
@@ -235,6 +235,7 @@ fn unusable(folder: &Path) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_unusable_connection_string_is_never_repeated() {
     let site = Site::watched("secrets-connections", "");
     let backend = SqliteDb::create(site.folder().join("backend"), &items(30)).folder;

@@ -10,8 +10,7 @@ use crate::support::boto::{Dynamo, DynamoDb, lines, simulated};
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// The differences between a source and an older state of it: changed, missing and additional items.
 struct Drift {
@@ -105,13 +104,7 @@ fn a_killed_copy_by_difference_is_finished_with_any_configuration() {
     let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
     let site = Site::new("seeded-killed", &format!("{yaml}snapshot: diff\n"));
     // Kills the program right after the pin, before it can write what it finds.
-    let running = site.start("run", &[]);
-    let deadline = std::time::Instant::now() + PATIENCE;
-    while !site.log().contains("recorded the source's position") {
-        assert!(std::time::Instant::now() < deadline, "{}", site.log());
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    running.kill();
+    site.start_until("resync-page", 1).kill();
     site.configure(&yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

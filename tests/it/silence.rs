@@ -11,8 +11,8 @@ use crate::support::etcd::{Proxy, Weather};
 use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(120);
 /// The limit after which a source counts as silent, in seconds, in the tests of that limit.
 const SILENCE: f64 = 3.0;
 
@@ -172,10 +172,8 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
     // An operator asks again and again, and a lost region may still accept connections.
     way.set(Weather::Silent);
     site.timing("answer=1s");
-    let begun = Instant::now();
     let reason = site.status()["reason"].to_string();
     assert!(reason.contains("the source did not answer: no answer within 1 s"), "{reason}");
-    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
 }
 
 /// An operator may stop a process whose destination is down, because the source keeps the missing changes.

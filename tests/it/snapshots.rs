@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -15,8 +14,7 @@ use crate::support::scale::{PLANTED, pick};
 use crate::support::teleport::{
     Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us, uuid,
 };
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 enum Source {
     Sqlite(SqliteDb),

@@ -1,13 +1,10 @@
 //! A process that was told to stop, and still finishes its writes to the sink.
 
-use std::time::Duration;
-
 use crate::sqlite::Locked;
 use crate::support::program::{Site, get};
 use crate::support::teleport::{Item, SqliteDb, assert_same, items, now_us};
+use crate::support::until::PATIENCE;
 use crate::support::{port, until::until};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_stopping_process_reports_its_health_until_it_ends() {

@@ -1,15 +1,13 @@
 //! Rows are deleted from a destination only if the source once had them, or if the operator allows it.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::support::etcd::{Proxy, Weather};
 use crate::support::program::{Finished, Running, Site};
 use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us};
+use crate::support::until::PATIENCE;
 use crate::support::{boto, etcd, pg};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const ROWS: &str = "select string_agg(id || v, ',' order by id) from t";
 
 /// A database that holds these rows in table `t`.

@@ -1,12 +1,9 @@
 //! Tables that need special care, replicated by the real program.
 
-use std::time::Duration;
-
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 fn route(name: &str) -> (PgDb, PgDb, Site) {
     let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));

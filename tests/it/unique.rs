@@ -2,15 +2,14 @@
 
 use std::io::Write as _;
 use std::process::Stdio;
-use std::time::Duration;
 
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 #[test]
+#[ignore = "make test-long"]
 fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
     let (source, sink) = (PgDb::empty(pg::primary(), "unique"), PgDb::empty(pg::secondary(), "unique"));
     let each = |sql: &str| ["u", "lowered", "partial", "excluded"].map(|table| sql.replace("$t", table)).join(";");

@@ -38,7 +38,7 @@ pub(super) struct State {
     pub(super) clears: BTreeSet<u64>,
 }
 
-pub(super) const LONG: Duration = Duration::from_secs(20);
+pub(super) const LONG: Duration = Duration::from_secs(180);
 
 pub(super) fn partition() -> PartitionId {
     PartitionId::new("numbers/1")

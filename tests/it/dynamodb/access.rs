@@ -4,12 +4,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
 
 use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, items};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// Starts a server that refuses every request. Returns its port and the `Authorization` header of each request.
 fn doorman() -> (u16, Receiver<String>) {

@@ -8,8 +8,7 @@ use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{figure, long, pick};
 use crate::support::teleport::{Item, PgDb, SqliteDb, hex, items, now_us};
-
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 fn count() -> usize {
     pick(if long() { 1_500 } else { 250 }, 50_000)

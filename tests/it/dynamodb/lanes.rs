@@ -11,8 +11,7 @@ use crate::support::boto::{DynamoDb, lines, simulated};
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// All values of each key, in order, from the table's own stream. `None` is a delete.
 async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {

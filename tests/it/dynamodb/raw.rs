@@ -12,8 +12,7 @@ use crate::support::boto::{Dynamo, bytes, name, server, simulated};
 use crate::support::program::Site;
 use crate::support::scale::pick;
 use crate::support::teleport::now_us;
-
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// Creates Teleport's table of audit events, with its index.
 fn audit(table: &str) {

@@ -1,8 +1,6 @@
 //! A destination table that was removed, or restored from a backup under the same name. The stream's checkpoint is in
 //! another table and still exists. Also a source table whose stream was replaced.
 
-use std::time::Duration;
-
 use driftless::backends::dynamodb::{Access, DynamoSink, DynamoStore, Role};
 use driftless::model::{Layout, PartitionId, StreamId, StreamMark};
 use driftless::sink::Sink as _;
@@ -13,8 +11,8 @@ use super::writing::{blocking, claim, commit};
 use crate::support::boto::{DynamoDb, lines, name, server};
 use crate::support::program::Site;
 use crate::support::teleport::{Item, SqliteDb, items, now_us};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(120);
 const GAP: &str = "gap: the copy lacks changes";
 
 /// Replaces the table with another one of the same name, which holds these items. `None` only deletes the table.

@@ -657,7 +657,7 @@ async fn a_refused_third_reader_backs_off_and_catches_up_later() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Without backing off, the reader would pause for a millisecond.
-    assert!(!full() || begun.elapsed() > Duration::from_millis(500), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() > Duration::from_millis(500), "{:?}", begun.elapsed());
     source.service.advance(1);
     reading.until("/a", "1").await;
 }

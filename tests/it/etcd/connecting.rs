@@ -7,6 +7,7 @@ use driftless::source::Source as _;
 
 use super::{get, options, raw, store};
 use crate::support::etcd::{self, Certificates, Etcd, PASSWORD, Proxy, Release, Setup, Weather};
+use crate::support::until::PATIENCE;
 use crate::support::until::until;
 
 fn password_file(text: &str) -> tempfile::NamedTempFile {
@@ -261,15 +262,16 @@ async fn a_silent_peer_is_abandoned() {
     let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
     let mut options = Options { peers: vec![first.url(), second.url()], ..raw(server, &prefix) };
     options.timing.limits.connect = std::time::Duration::from_secs(3);
+    // Longer than the test waits, so that only the keepalives can end the request.
+    options.timing.limits.request = 2 * PATIENCE;
     let reads = store(&options);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     first.set(Weather::Silent);
-    let begun = std::time::Instant::now();
-    assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
-    assert!(begun.elapsed() < std::time::Duration::from_secs(30), "{:?}", begun.elapsed());
+    assert_eq!(tokio::time::timeout(PATIENCE, get(&reads, &[b"k"])).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn reads_continue_on_another_member_after_a_kill() {
     let members = Etcd::cluster("members", Release::usual(), &Setup::default());
     members[0].put("/app/k", "1");

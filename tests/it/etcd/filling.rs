@@ -1,17 +1,14 @@
 //! The real program with an etcd destination: copies, replication and repairs. Only `etcdctl` inspects the results.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use crate::support::etcd::{self, Etcd, Release, Setup};
 use crate::support::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us};
-use crate::support::until::until;
+use crate::support::until::{PATIENCE, until};
 use crate::support::{pg, port};
-
-const PATIENCE: Duration = Duration::from_secs(120);
 
 fn count() -> usize {
     pick(2_000, 50_000)
@@ -414,6 +411,7 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn killing_members_of_the_destination_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));

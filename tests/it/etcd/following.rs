@@ -12,9 +12,7 @@ use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::pick;
 use crate::support::teleport::{PgDb, SqliteDb, hex, items, now_us};
-use crate::support::until::{until, within};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::{PATIENCE, until, within};
 
 /// A pipeline from an etcd prefix into a new SQLite file.
 struct Case {
@@ -161,6 +159,7 @@ fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
 
 /// The source's lease is kept alive. So must be the copy, whose own lease would have ended long ago.
 #[test]
+#[ignore = "make test-long"]
 fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
     let source = EtcdDb::create(etcd::source(), "alive_etcd", &items(10));
     let sink = EtcdDb::empty(etcd::sink(), "alive_copy");
@@ -383,6 +382,7 @@ fn expiry(case: &Case, key: &str) -> Option<i128> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
     let server = etcd::own("alive", Release::usual(), &[]);
     let case = Case::new("alive", EtcdDb::create(server, "alive", &items(20)));
@@ -419,6 +419,7 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
 /// Leases are kept alive while no replicator runs. After a start, all leases are read again before the copy counts as
 /// consistent, however long that takes.
 #[test]
+#[ignore = "make test-long"]
 fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
     const LEASES: usize = 8;
     let server = etcd::own("sweep", Release::usual(), &[]);
@@ -461,6 +462,7 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
 
 /// A new leader gives leases their full time again, and sends no event.
 #[test]
+#[ignore = "make test-long"]
 fn lease_extensions_by_a_new_leader_are_copied() {
     let members: &'static Vec<Etcd> =
         Box::leak(Box::new(Etcd::cluster("leaders", Release::usual(), &Setup::default())));
@@ -525,6 +527,7 @@ fn a_silent_peer_is_replaced_by_another_one() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_expired_login_is_renewed() {
     for release in Release::tested() {
         let name = &format!("token-{release:?}");
@@ -606,6 +609,7 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
 /// driftless uses only configured peers. A lost member is replaced by one with another id, other data and another peer
 /// address. The stream must continue at the old client address.
 #[test]
+#[ignore = "make test-long"]
 fn a_replaced_member_is_followed_at_its_old_address() {
     let mut members = Etcd::cluster("renewed", Release::usual(), &Setup::default());
     let first = members.remove(0);

@@ -1,15 +1,12 @@
 //! The journal of an etcd cluster: captured while the sink is down, and restored to any moment after the
 //! cluster is gone.
 
-use std::time::Duration;
-
 use crate::restore::{self, rfc3339, shown, snapshots};
 use crate::support::etcd::{self};
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::program::Site;
 use crate::support::teleport::{SqliteDb, items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// Makes seven changes. The last one deletes a key of the previous round.
 fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {
@@ -36,10 +33,10 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
     assert!(program.stop(PATIENCE).success());
     let before = shown(&site);
     let capture = site.start("capture", &[]);
-    site.wait("the capture has begun", restore::PATIENCE, || site.log().contains("capturing into the journal"));
+    site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
     let lease = server.grant(3_600);
     let changes: u64 = (1..20).map(|round| change(&source, round, &lease)).sum();
-    site.wait("the journal has all changes", restore::PATIENCE, || shown(&site) >= before + changes);
+    site.wait("the journal has all changes", PATIENCE, || shown(&site) >= before + changes);
     assert!(capture.stop(PATIENCE).success());
     server.compact();
     let program = site.start("run", &[]);
@@ -65,14 +62,14 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
     let site = Site::new("etcd-restore", &yaml(&source.yaml(), "live"));
     let program = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
-    site.wait("a snapshot is complete", restore::PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
     site.until_caught_up(PATIENCE);
     let lease = server.grant(3_600);
     let mut changes = shown(&site);
     let mut moments: Vec<(String, Lines)> = Vec::new();
     for round in 1..6 {
         changes += change(&source, round, &lease);
-        site.wait("the changes are captured", restore::PATIENCE, || shown(&site) >= changes);
+        site.wait("the changes are captured", PATIENCE, || shown(&site) >= changes);
         moments.push((rfc3339(now_us()), source.dump()));
     }
     change(&source, 6, &lease);
@@ -105,7 +102,7 @@ fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     let site = Site::new("etcd-prefixes", &into(&replica));
     let program = site.start("run", &[]);
     let journal = site.folder().join(format!("state/{name}/journal"));
-    site.wait("a snapshot is complete", restore::PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
 

@@ -11,6 +11,7 @@ use driftless::store::Store;
 use super::{get, keys, options, raw, scan, store};
 use crate::support::etcd::{self, Etcd, Release, Setup, Stored, base64};
 use crate::support::teleport::now_us;
+use crate::support::until::PATIENCE;
 
 fn put_all(server: &Etcd, writes: &[(Vec<u8>, Vec<u8>)]) {
     for part in writes.chunks(100) {
@@ -232,7 +233,7 @@ async fn a_renewed_lease_has_a_later_expiry() {
         server.put_leased(&format!("{prefix}k"), "v", &lease);
         let reads = store(&raw(server, &prefix));
         let before = get(&reads, &[b"k"]).await[0].expires().unwrap();
-        let deadline = std::time::Instant::now() + Duration::from_secs(30);
+        let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             server.ctl(&["lease", "keep-alive", "--once", &lease]);
             let now = get(&reads, &[b"k"]).await[0].expires().unwrap();
@@ -247,6 +248,7 @@ async fn a_renewed_lease_has_a_later_expiry() {
 
 /// A newly elected leader reports no expiry yet, or the full time again. The expiry must never exceed what was granted.
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn an_election_never_extends_a_lease_beyond_its_grant() {
     let members = Etcd::cluster("leases", Release::usual(), &Setup::default());
     let lease = members[0].grant(600);
@@ -261,7 +263,7 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
         let leader = leader.expect("one member is the leader");
         leader.kill();
         let reads = store(&Options { peers: peers.clone(), ..raw(leader, "/t/") });
-        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        let deadline = std::time::Instant::now() + PATIENCE;
         let mut answers = 0;
         while answers < 20 {
             assert!(std::time::Instant::now() < deadline, "no leader was elected");

@@ -15,6 +15,7 @@ use driftless::sink::{Sink, Writer};
 
 use crate::support::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
 use crate::support::teleport::now_us;
+use crate::support::until::PATIENCE;
 use crate::support::until::until;
 
 fn now() -> Micros {
@@ -257,7 +258,7 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
         assert!(reset > 597, "a new leader restarts each lease at its full time: {reset}");
         // One key is written in the meantime. An idle lane also commits every two seconds.
         let next = commit(2, &[(Op::Put, "/node/07", b"w", None)]);
-        let deadline = std::time::Instant::now() + Duration::from_secs(30);
+        let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&next)).await {
             assert!(error.fault() == Fault::Transient && std::time::Instant::now() < deadline, "{error}");
         }
@@ -457,7 +458,7 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         // A login ends when its server restarts.
         server.restart();
         let second = commit(2, &[(Op::Put, "/a", b"2", Some(now() + 60_000_000)), (Op::Put, "/b", b"2", None)]);
-        let deadline = std::time::Instant::now() + Duration::from_secs(30);
+        let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&second)).await {
             assert_eq!(error.fault(), Fault::Transient, "{error}");
             assert!(std::time::Instant::now() < deadline, "{error}");

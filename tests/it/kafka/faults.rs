@@ -28,6 +28,7 @@ fn applied_by(site: &Site) -> usize {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn two_groups_that_write_to_one_destination_are_told_so() {
     let chain = Chain::new("groups");
     let _running = chain.start();
@@ -40,6 +41,7 @@ fn two_groups_that_write_to_one_destination_are_told_so() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
     let chain = Chain::new("gap");
     let (capture, _applier) = chain.start();
@@ -62,6 +64,7 @@ fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_delete_that_compaction_has_removed_is_a_gap() {
     let chain = Chain::new("compacted");
     let (_capture, applier) = chain.start();
@@ -83,6 +86,7 @@ fn a_delete_that_compaction_has_removed_is_a_gap() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
     let chain = Chain::new("retention");
     let (capture, applier) = chain.start();
@@ -114,6 +118,7 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn more_partitions_are_refused_and_keys_stay_where_they_are() {
     let chain = Chain::new("grown");
     let (capture, applier) = chain.start();
@@ -145,6 +150,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
     let (chain, broker) = (Chain::new("large"), kafka::shared());
     broker.create(&chain.topic, 3, &[("cleanup.policy", "compact"), ("max.message.bytes", "20000")]);
@@ -165,6 +171,7 @@ fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() {
     let (chain, broker) = (Chain::new("copied"), kafka::shared());
     let _running = chain.start();
@@ -203,6 +210,7 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
     let chain = Chain::new("frozen");
     let (mut capture, mut first) = chain.start();
@@ -247,6 +255,7 @@ fn heartbeat(server: &str) -> Item {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn no_partition_writes_over_a_live_cluster_and_none_takes_a_copied_heartbeat_for_one() {
     let broker = Kafka::start();
     let chain = Chain::at(&broker, "live");

@@ -4,6 +4,7 @@ use crate::support::kafka::{self, PASSWORD, name, site};
 use crate::support::teleport::{SqliteDb, assert_same, items, now_us};
 
 #[test]
+#[ignore = "make test-long"]
 fn every_login_works_and_a_wrong_one_is_named() {
     let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
     let source = SqliteDb::create(folder.path().join("src"), &items(30));

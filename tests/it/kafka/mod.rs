@@ -126,6 +126,7 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     let chain = Chain::new("kinds");
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3");
@@ -160,6 +161,7 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn clone_works_in_every_format_and_compression() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(200));
@@ -183,6 +185,7 @@ fn clone_works_in_every_format_and_compression() {
 
 #[test]
 #[cfg(feature = "journal")]
+#[ignore = "make test-long"]
 fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     let chain = Chain::new("past");
     let (broker, source) = (kafka::shared(), chain.source.yaml_by(pg::primary().port));

@@ -21,6 +21,7 @@ fn tables(hint: &str, source: &PgDb, sink: &PgDb) -> (Site, Site, String) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn tables_follow_partial_updates_truncation_and_new_columns() {
     let (source, sink) = (PgDb::empty(pg::primary(), "tables"), PgDb::empty(pg::secondary(), "tables"));
     source.run(
@@ -77,6 +78,7 @@ fn tables_follow_partial_updates_truncation_and_new_columns() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_second_unique_index_needs_a_topic_of_one_partition() {
     let (source, sink) = (PgDb::empty(pg::primary(), "unique"), PgDb::empty(pg::secondary(), "unique"));
     source.run("create table users (id int primary key, mail text unique); insert into users values (1, 'a')");
@@ -95,6 +97,7 @@ fn a_second_unique_index_needs_a_topic_of_one_partition() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn keys_of_etcd_keep_their_bytes() {
     let (from, to) = (etcd::prefix("topic-from"), etcd::prefix("topic-to"));
     let key = |name: &[u8]| [from.as_bytes(), name].concat();
@@ -120,6 +123,7 @@ fn keys_of_etcd_keep_their_bytes() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn items_of_dynamodb_keep_their_types() {
     let (server, from, to): (&Dynamo, _, _) = (boto::simulated(&json!({})), boto::name("from"), boto::name("to"));
     let table = json!({"TableName": from, "BillingMode": "PAY_PER_REQUEST",

@@ -11,21 +11,25 @@ use crate::support::scale::{figure, pick};
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[test]
+#[ignore = "make test-long"]
 fn events_from_dynamodb_to_dynamodb_survive_kills() {
     route(Dynamodb, Dynamodb);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn events_from_dynamodb_to_postgresql_survive_kills() {
     route(Dynamodb, Postgresql);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn events_from_postgresql_to_dynamodb_survive_kills() {
     route(Postgresql, Dynamodb);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn events_from_postgresql_to_postgresql_survive_kills() {
     route(Postgresql, Postgresql);
 }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
@@ -13,8 +13,7 @@ use crate::support::audit::{Kind, Log, event, events};
 use crate::support::boto::DynamoDb;
 use crate::support::s3::{S3, site};
 use crate::support::scale::figure;
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 /// Serves one address for AWS. Passes each connection on to the server of the region and the service in its signature.
 fn aws(servers: [(&'static str, String); 4]) -> String {
@@ -51,6 +50,7 @@ fn aws(servers: [(&'static str, String); 4]) -> String {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn helm_values_become_three_pipelines_that_fail_over_together() {
     let (east_s3, west_s3) = (S3::start(), S3::start_in("us-west-2"));
     let (east_log, west_log) = (Log::create(Kind::Dynamodb), Log::absent(Kind::Dynamodb));

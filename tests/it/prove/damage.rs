@@ -18,9 +18,9 @@ use super::vandal::{Dice, Harm, Loss, Vandal};
 use crate::support::program::{Running, Site, get};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{items, now_us};
+use crate::support::until::PATIENCE;
 use crate::support::{pg, port};
 
-const PATIENCE: Duration = Duration::from_secs(180);
 /// Logged when the end of the journal is not what was durable.
 const CUT: &str = "the journal is damaged at its end";
 /// Logged when a write was cut short by a crash, or by damage that left no trace of what followed.
@@ -66,6 +66,7 @@ struct Case {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_sqlite_to_sqlite_with_ack_sink() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
@@ -73,6 +74,7 @@ fn damage_sqlite_to_sqlite_with_ack_sink() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_sqlite_to_sqlite_with_ack_journal() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
@@ -80,6 +82,7 @@ fn damage_sqlite_to_sqlite_with_ack_journal() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_postgresql_to_sqlite_with_ack_sink() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "damage_sink", Some(&items(500)));
@@ -87,6 +90,7 @@ fn damage_postgresql_to_sqlite_with_ack_sink() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_postgresql_to_sqlite_with_ack_journal_encrypted() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "damage_journal", Some(&items(500)));
@@ -394,6 +398,7 @@ fn cut_without_trace(case: &mut Case) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
     let folder = tempfile::tempdir().unwrap();
     for (name, source) in [
@@ -415,6 +420,7 @@ fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));

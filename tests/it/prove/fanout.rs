@@ -11,8 +11,8 @@ use crate::support::pg;
 use crate::support::program::{Running, Site, has_passed};
 use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{assert_same, items, now_us};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(120);
 /// The `memory` setting of the configuration.
 const MEMORY_MIB: u64 = 96;
 /// The key whose value is the time at which it was written, in microseconds.
@@ -166,6 +166,7 @@ fn retained(source: &Side) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     let folder = tempfile::tempdir().unwrap();
     let away = pg::own("fanout", &[]);

@@ -8,10 +8,10 @@ use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{Item, items};
-
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 #[test]
+#[ignore = "make test-long"]
 fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let mut all = items(pick(2_000, 200_000));
     all.push(Item { key: CLOCK.into(), value: Some(b"0".to_vec()), expires: None, ..all[0].clone() });

@@ -22,10 +22,9 @@ use crate::support::disk::SmallDisk;
 use crate::support::program::{Running, Site, get};
 use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::items;
-use crate::support::until::within;
+use crate::support::until::{PATIENCE, within};
 use crate::support::{pg, port};
 
-const PATIENCE: Duration = Duration::from_secs(180);
 const DISK_MIB: u32 = 64;
 /// The number of rows in a transaction. Each has 1 KiB that does not compress.
 const ROWS: u64 = 256;
@@ -52,6 +51,7 @@ enum Meanwhile {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn full_disk_sqlite_with_ack_sink() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
@@ -59,6 +59,7 @@ fn full_disk_sqlite_with_ack_sink() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn full_disk_sqlite_with_ack_journal() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
@@ -66,18 +67,21 @@ fn full_disk_sqlite_with_ack_journal() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn full_disk_postgresql_with_ack_sink() {
     let source = Side::pg(pg::primary(), "full_sink", Some(&items(50)));
     Case::new("full-p1", source, "sink", Room::Ballast).prove(Meanwhile::Crash);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn full_disk_postgresql_with_ack_journal() {
     let source = Side::pg(pg::primary(), "full_journal", Some(&items(50)));
     Case::new("full-p2", source, "journal", Room::Sink).prove(Meanwhile::Nothing);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn full_disk_with_snapshots_of_a_larger_source() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));

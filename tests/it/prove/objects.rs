@@ -29,6 +29,7 @@ fn fill(folder: &Path, count: u64, large: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn recordings_survive_crashes_in_little_memory() {
     let (source, count, large, kills) = (S3::start(), pick(150, 100_000), pick(20, 5 << 10), pick(3, 50));
     source.create("source");
@@ -85,6 +86,7 @@ fn recordings_survive_crashes_in_little_memory() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn announced_recording_arrives_within_seconds_without_a_listing() {
     let (source, sink, log, log_copy) =
         (S3::start(), S3::start(), Log::create(Kind::Dynamodb), Log::absent(Kind::Dynamodb));

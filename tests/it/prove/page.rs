@@ -9,8 +9,7 @@ use crate::support::pg;
 use crate::support::port;
 use crate::support::program::Site;
 use crate::support::teleport::PgDb;
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::until::PATIENCE;
 
 struct Browser {
     driver: Child,
@@ -81,7 +80,7 @@ fn worst(browser: &Browser, truth: impl Fn() -> f64) -> f64 {
 }
 
 #[test]
-fn page_says_within_two_seconds_what_would_be_lost_at_full_size() {
+fn page_says_within_two_seconds_what_would_be_lost() {
     let server = pg::own("page", &[]);
     let (source, sink) = (PgDb::empty(server, "page"), PgDb::empty(pg::secondary(), "page"));
     source.run("create table t (id bigint generated always as identity primary key, v text)");

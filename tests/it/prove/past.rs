@@ -127,6 +127,7 @@ impl Log {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn restore_at_random_moments_matches_the_writers_log() {
     let seed = now_us() as u64;
     let mut chance = Chance(seed);
@@ -145,7 +146,7 @@ fn restore_at_random_moments_matches_the_writers_log() {
     site.configure(&yaml(&src, &sqlite("live")));
     let program = site.start("run", &[]);
     let journal = site.folder().join("state/past/journal");
-    site.wait("a snapshot is complete", restore::PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
     let span = Duration::from_secs(pick(4, 60));
     let log = Log::written(&source, &begun, span, &mut chance, folder.path());
     site.until_caught_up(PATIENCE);
@@ -239,6 +240,7 @@ fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) ->
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn test_cluster_gets_no_secret_from_restore_or_replay() {
     let mut searched = 0;
     for route in ["ss", "sp", "ps", "pp"] {
@@ -263,11 +265,11 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         aim(&restored, "");
         let capture = site.start("capture", &[]);
         let journal = site.folder().join(format!("state/past_{route}/journal"));
-        site.wait("a snapshot is complete", restore::PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+        site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
         let begin = rfc3339(now_us());
         let mut after = before.clone();
         let changes = happens(&source, &canary, &mut after, pick(2, 40));
-        site.wait("the journal has all changes", restore::PATIENCE, || shown(&site) >= changes);
+        site.wait("the journal has all changes", PATIENCE, || shown(&site) >= changes);
         let end = rfc3339(now_us());
         assert!(capture.stop(PATIENCE).success());
         if let Side::Pg(_) = source {

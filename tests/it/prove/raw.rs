@@ -40,6 +40,7 @@ fn pgbench(server: &Pg, database: &str, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn pgbench_is_replicated_while_it_runs() {
     let source = PgDb::empty(pg::primary(), "bench");
     let sink = PgDb::empty(pg::secondary(), "bench");
@@ -93,6 +94,7 @@ fn assert_balanced(transactions: &[Vec<String>]) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn keys_can_change_in_rows_with_unlogged_large_values() {
     let source = PgDb::empty(pg::primary(), "moved");
     let sink = PgDb::empty(pg::secondary(), "moved");
@@ -140,6 +142,7 @@ fn keys_can_change_in_rows_with_unlogged_large_values() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn huge_transaction_is_copied_atomically_in_little_memory() {
     let rows: u64 = pick(200_000, 5_000_000);
     let server = pg::own("huge", &["wal_sender_timeout=10s", "logical_decoding_work_mem=64MB"]);
@@ -201,6 +204,7 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn table_made_later_is_copied_within_a_minute() {
     // On a shared server, a long transaction of another test would postpone the copy of a new table.
     let source = PgDb::empty(pg::own("later", &[]), "later");
@@ -260,6 +264,7 @@ fn table_made_later_is_copied_within_a_minute() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn new_tables_that_need_an_operator_block_only_a_first_start() {
     // On a shared server, a long transaction of another test would postpone the copy of a new table.
     let source = PgDb::empty(pg::own("blocked", &[]), "blocked");

@@ -16,6 +16,7 @@ fn count() -> usize {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn routes_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
@@ -24,6 +25,7 @@ fn routes_sqlite_to_sqlite() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn routes_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
@@ -32,6 +34,7 @@ fn routes_sqlite_to_postgresql() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn routes_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "routes_ps", Some(&items(count())));
@@ -40,6 +43,7 @@ fn routes_postgresql_to_sqlite() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn routes_postgresql_to_postgresql() {
     let source = Side::pg(pg::primary(), "routes_pp", Some(&items(count())));
     let sinks = ["routes_pp_clone", "routes_pp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
@@ -59,6 +63,7 @@ fn etcd_sinks(hint: &str) -> [Side; 2] {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn routes_sqlite_to_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
@@ -67,6 +72,7 @@ fn routes_sqlite_to_etcd() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn routes_postgresql_to_etcd() {
     let source = Side::pg(pg::primary(), "routes_pe", Some(&items(count())));
     route("postgresql→etcd", &source, &etcd_sinks("pe"));
@@ -79,6 +85,7 @@ fn etcd_source(hint: &str) -> Side {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn routes_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let sinks = [folder.path().join("cloned"), folder.path().join("run")].map(|path| Side::sqlite(&path, None));
@@ -87,6 +94,7 @@ fn routes_etcd_to_sqlite() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn routes_etcd_to_postgresql() {
     let sinks = ["routes_ep_clone", "routes_ep_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
     route("etcd→postgresql", &etcd_source("routes_ep"), &sinks);
@@ -94,6 +102,7 @@ fn routes_etcd_to_postgresql() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[ignore = "make test-long"]
 fn routes_etcd_to_etcd() {
     route("etcd→etcd", &etcd_source("routes_ee"), &etcd_sinks("ee"));
 }

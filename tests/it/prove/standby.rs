@@ -7,14 +7,14 @@ use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, full};
 use crate::support::teleport::{assert_same, items, now_us};
-
-const PATIENCE: Duration = Duration::from_secs(180);
+use crate::support::until::PATIENCE;
 
 fn yaml(source: &Side, sink: &Side) -> String {
     format!("name: shared\nsrc: {}\ndst: {}", source.yaml(), sink.yaml())
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
@@ -123,6 +123,7 @@ impl Staging {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
     let mut staging = Staging::begin(true);
     let number = staging.ask("select sum(number) from driftless.lane");
@@ -146,6 +147,7 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     let staging = Staging::begin(false);
     let beating = Instant::now() + PATIENCE;

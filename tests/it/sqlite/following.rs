@@ -11,6 +11,7 @@ use driftless::pool::Pool;
 use driftless::source::{Source, Tail};
 
 use super::*;
+use crate::support::until::PATIENCE;
 
 /// What a tail has delivered so far.
 struct Followed {
@@ -33,7 +34,7 @@ impl Followed {
                 self.one().await.unwrap();
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), read).await.expect("the tail reaches the head");
+        tokio::time::timeout(PATIENCE, read).await.expect("the tail reaches the head");
     }
 
     async fn one(&mut self) -> driftless::error::Result<()> {
@@ -58,7 +59,7 @@ impl Followed {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), read).await.expect("the tail fails in time")
+        tokio::time::timeout(PATIENCE, read).await.expect("the tail fails in time")
     }
 }
 
@@ -439,7 +440,7 @@ fn pick_up(journal: &str, pause: &str) -> (f64, f64) {
         writer.go();
         let mut seen = Vec::new();
         while seen.len() < 300 {
-            let batch = tokio::time::timeout(Duration::from_secs(20), tail.next()).await.unwrap().unwrap();
+            let batch = tokio::time::timeout(PATIENCE, tail.next()).await.unwrap().unwrap();
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
             seen.extend(batch.rows().map(|_| now));
         }

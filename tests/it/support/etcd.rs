@@ -765,6 +765,7 @@ fn etcdctl_reads_and_writes_both_server_versions() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_cluster_of_three_survives_the_kill_of_one_member() {
     let members = Etcd::cluster("support", Release::usual(), &Setup::default());
     members[0].put("/k", "1");

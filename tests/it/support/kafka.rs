@@ -19,12 +19,12 @@ use serde_json::{Value, json};
 use super::dynamodb::outliving;
 use super::etcd::Certificates;
 use super::program::Site;
+pub use super::until::PATIENCE;
 use super::until::until;
 use super::{gone, port};
 
 /// The password of the user `copier`, with every mechanism.
 pub const PASSWORD: &str = "planted-kafka";
-pub const PATIENCE: Duration = Duration::from_secs(180);
 
 /// A cluster of one node. Killed when dropped.
 pub struct Kafka {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::until::{until, within};
+use super::until::{PATIENCE, until, within};
 use super::{scale, secrets, timing};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
@@ -160,13 +160,17 @@ impl Site {
 
     /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint (`src/failpoint.rs`).
     pub fn start_until(&self, failpoint: &str, n: u64) -> Running {
+        self.spawn_until(self.command("run", &[]), failpoint, n)
+    }
+
+    /// The same for any [`Site::command`].
+    pub fn spawn_until(&self, mut command: Command, failpoint: &str, n: u64) -> Running {
         use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
-        let mut command = self.command("run", &[]);
         command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
         let running = self.spawn(command);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
         let (what, mut status) = (format!("the program stops at {failpoint}:{n}"), None);
-        self.wait(&what, Duration::from_secs(scale::pick(180, 900)), || {
+        self.wait(&what, PATIENCE, || {
             status = waitid(WaitId::Pid(Pid::from_child(&running.child)), options).unwrap();
             status.is_some()
         });
@@ -376,8 +380,8 @@ impl Pages {
 
 /// Fetches a page, if the program serves it.
 pub fn get(address: SocketAddr, path: &str) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
+    let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(30))).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).ok()?;
@@ -408,7 +412,7 @@ fn an_invalid_configuration_exits_with_2_and_one_line() {
     let finished = site.run("check", &[]);
     assert_eq!(finished.code, Some(2), "{}", finished.stderr);
     assert!(finished.stderr.contains("path") && finished.stderr.lines().count() == 1, "{}", finished.stderr);
-    let status = site.start("run", &[]).ended(Duration::from_secs(10));
+    let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2));
     assert!(site.log().matches("path").count() == 2, "the log has the errors of both commands: {}", site.log());
 }

@@ -24,9 +24,8 @@ use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, long, pick};
 use crate::support::simulated::{Simulated, TABLE};
 use crate::support::teleport::SqliteDb;
-use crate::support::until::within;
+use crate::support::until::{PATIENCE, within};
 
-const PATIENCE: Duration = Duration::from_secs(180);
 /// The number of keys that are written again and again.
 const HOT: u64 = 24;
 

@@ -14,9 +14,7 @@ use crate::support::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{SqliteDb, items, now_us};
-use crate::support::until::until;
-
-const PATIENCE: Duration = Duration::from_secs(180);
+use crate::support::until::{PATIENCE, until};
 
 /// The destination of the copy.
 enum Sink {
@@ -60,6 +58,7 @@ struct Case {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_etcd() {
     let server = Box::leak(Box::new(Etcd::start("chaos-sink", Release::New, &Setup::default())));
     Case::new("etcd", Sink::Etcd(EtcdDb::empty(server, "chaos"))).run();
@@ -67,6 +66,7 @@ fn hot_keys_and_leases_survive_chaos_into_etcd() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     Case::new("sqlite", Sink::Sqlite(SqliteDb::at(folder.path().join("dst")))).run();

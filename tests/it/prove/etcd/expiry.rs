@@ -20,9 +20,8 @@ use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{PgDb, SqliteDb, items, now_us};
-use crate::support::until::until;
+use crate::support::until::{PATIENCE, until};
 
-const PATIENCE: Duration = Duration::from_secs(120);
 /// The number of keys under each lease.
 const KEYS: usize = 4;
 /// How late a destination may remove expired keys. etcd removes them gradually.

@@ -15,14 +15,14 @@ use crate::support::etcddb::{EtcdDb, Lines, lines};
 use crate::support::program::Site;
 use crate::support::scale::{figure, full, pick};
 use crate::support::teleport::{SqliteDb, hex, items, now_us};
-use crate::support::until::until;
+use crate::support::until::{PATIENCE, until};
 
-const PATIENCE: Duration = Duration::from_secs(120);
 /// The number of keys under the lease that is kept alive.
 const ALIVE: usize = 5;
 
 /// Both versions, each into another backend, in parallel, because the test mostly waits.
 #[test]
+#[ignore = "make test-long"]
 fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
     let folder = tempfile::tempdir().unwrap();
     let (sqlite, etcd) =

@@ -16,14 +16,15 @@ use crate::support::etcddb::{EtcdDb, assert_near};
 use crate::support::port;
 use crate::support::program::{Site, get};
 use crate::support::scale::{figure, pick};
+use crate::support::until::PATIENCE;
 
-const PATIENCE: Duration = Duration::from_secs(120);
 /// The number of key sets. Each transaction writes the next set. A commit has no room for more than one transaction.
 const SETS: u64 = 7;
 /// The number of puts in a transaction.
 const PUTS: usize = 100;
 
 #[test]
+#[ignore = "make test-long"]
 fn a_transaction_of_a_hundred_puts_is_never_seen_in_part() {
     watched("old", Release::Old);
 }
