@@ -138,6 +138,7 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     let frozen = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     frozen.freeze();
+    second.timing("takeover=2s");
     let program = second.start("run", &[]);
     source.run("insert into t values (1)");
     second.wait("the second process follows before the server times out", PATIENCE, || {

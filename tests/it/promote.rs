@@ -96,6 +96,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     // The process sleeps while another machine promotes the copy. It writes nothing when it wakes.
     running.freeze_between_transactions();
     let other = Site::new(&format!("{name}-b"), &there);
+    other.timing("owner_watch=500ms");
     assert_eq!(other.run("gate", &[]).code, Some(1), "the copy is no live store yet");
     let refused = other.run("reverse", &[]);
     assert!(refused.code == Some(2) && refused.stderr.contains("still a copy"), "{}", refused.stderr);
