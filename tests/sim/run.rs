@@ -10,6 +10,7 @@ use std::time::Duration;
 use driftless::backends::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
 use driftless::engine::diff::tally::Tally;
 use driftless::engine::pipeline::{Pipeline, RepairRequest, Settings};
+use driftless::engine::plan;
 use driftless::engine::status::{Shared, State, Status};
 use driftless::error::{Fault, Result as Outcome};
 use driftless::model::{Checkpoint, Owner, Scope, StreamId};
@@ -290,7 +291,9 @@ impl Run {
 
     /// Checks the processes, the source and the sink.
     pub fn look(&mut self) -> Result<(), String> {
-        let epoch = self.sink.record(&self.stream).and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
+        let record = self.sink.record(&self.stream);
+        let epoch = record.as_ref().and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
+        let is_recorded = || record.as_ref().is_some_and(|record| plan::was_consistent(&record.checkpoints()));
         self.oracle.look()?;
         for process in &mut self.processes {
             let told = process.status.update(|status| (status.consistent, status.state, status.gaps, status.epoch));
@@ -305,6 +308,10 @@ impl Run {
                     "process {} reports a consistent copy, but the sink is not consistent",
                     process.pid
                 ));
+            }
+            // A process that starts without the source has only the record to go by.
+            if consistent && owns && knows_all && !is_recorded() {
+                return Err(format!("process {} reports a consistent copy, but the record does not", process.pid));
             }
             self.report.gaps += gaps - process.gaps;
             process.gaps = gaps;

@@ -29,6 +29,9 @@ enum Consistency {
     NeedsHead,
     /// The sink becomes consistent when the frontier covers this head.
     Until(Checkpoint),
+    /// The sink is consistent, and the dispatch with this number records that; `None` if an earlier session has. Until
+    /// the record is durable, a process that starts without the source would not know, so no status may say it yet.
+    Recording(Option<u64>),
     /// The sink is consistent.
     Done,
 }
@@ -94,7 +97,8 @@ pub(crate) async fn run(
             forget_ended(claimed)?;
         }
         tasks.request_needed_head(claimed);
-        if declare_consistent(claimed, &mut tasks.consistency)? {
+        record_consistent(claimed, &mut tasks.consistency)?;
+        if declare_consistent(claimed, &mut tasks.consistency) {
             *made_progress = true;
             tasks.building = Some(claimed.pipeline.sink.settle(tables));
         }
@@ -327,21 +331,30 @@ fn finish_resync(
     Ok(())
 }
 
-/// Declares the sink consistent if the frontier covers the awaited head. Returns whether it did.
-fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<bool> {
-    let Consistency::Until(head) = consistency else { return Ok(false) };
+/// Records that the sink is consistent, if the frontier covers the awaited head.
+fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<()> {
+    let Consistency::Until(head) = consistency else { return Ok(()) };
     let frontier = claimed.dispatcher.frontier().checkpoint();
     if !frontier.covers(head) || claimed.dispatcher.is_open() {
-        return Ok(false);
+        return Ok(());
     }
     if !claimed.signals.read_ahead.settle() {
         *consistency = Consistency::NeedsHead;
-        return Ok(false);
+        return Ok(());
     }
     // The mark tells later sessions that lanes may no longer read rows ahead of the tail.
     let mark = StreamMark::Settled(plan::generation(std::slice::from_ref(frontier))).id();
-    if *frontier.get(&mark) != Position::End {
-        claimed.dispatcher.mark(&[], &[(mark, Position::End)])?;
+    let is_recorded = *frontier.get(&mark) == Position::End;
+    let seq = if is_recorded { None } else { Some(claimed.dispatcher.mark(&[], &[(mark, Position::End)])?) };
+    *consistency = Consistency::Recording(seq);
+    Ok(())
+}
+
+/// Declares the sink consistent once its record says so. Returns whether it did.
+fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> bool {
+    let Consistency::Recording(seq) = *consistency else { return false };
+    if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
+        return false;
     }
     *consistency = Consistency::Done;
     report::consistency(claimed.pipeline.settings.stream.as_str(), true);
@@ -350,7 +363,7 @@ fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consiste
         status.is_settled = true;
     });
     claimed.publish(claimed.pipeline.clock.now());
-    Ok(true)
+    true
 }
 
 fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
