@@ -68,6 +68,8 @@ prove 6.3 dynamodb-long tests prove::dynamodb::long
 prove 6.4 dynamodb-peers scripts/bench.sh dynamodb
 prove 6.5 two-replicators tests prove::dynamodb::two
 prove 6.6 dynamodb-types tests dynamodb::types
+prove 6.7 dynamodb-resync tests dynamodb::stream::a_resync_of_many
+prove 6.8 dynamodb-new-shard tests dynamodb::tail::data_prepper_7041
 prove 7.1 failover tests prove::failover::
 prove 8.1 page page
 prove 8.2 package package

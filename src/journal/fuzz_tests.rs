@@ -363,8 +363,9 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn random_damage_never_yields_wrong_data_or_silent_loss() {
-    /// LIMIT: the number of histories, and of damages to each. Together they take a few seconds in a debug build.
+    /// LIMIT: the number of histories, and of damages to each.
     const HISTORIES: u64 = 150;
     const DAMAGES: u64 = 25;
     let first = number("DRIFTLESS_JOURNAL_SEED").unwrap_or(1);

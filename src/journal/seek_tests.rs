@@ -270,6 +270,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn seek_resumes_without_reading_earlier_segments() {
     let faulty = Faulty::default();
     for segment_bytes in [600, 1 << 20] {

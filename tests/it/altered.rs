@@ -67,6 +67,7 @@ fn changes_missed_by_an_altered_publication_are_resynced() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn table_rewrites_that_the_stream_omits_are_resynced() {
     let (source, sink, site) = route("altered_rows");
     source.run(
@@ -118,6 +119,7 @@ fn table_rewrites_that_the_stream_omits_are_resynced() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn added_columns_get_the_same_values_in_existing_rows() {
     let (source, sink, site) = route("altered_wider");
     let program = site.start("run", &[]);
@@ -156,6 +158,7 @@ fn added_columns_get_the_same_values_in_existing_rows() {
 
 /// A long report on the destination blocks no other readers, and it blocks the stream only until it ends.
 #[test]
+#[ignore = "make test-long"]
 fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
     let (source, sink, site) = route("altered_read");
     let program = site.start("run", &[]);
@@ -185,6 +188,7 @@ fn a_schema_change_waiting_for_a_reader_does_not_block_other_readers() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
     // The commit of a session with `synchronous_commit = on` waits until it is cancelled.
     let settings = ["synchronous_standby_names=absent", "synchronous_commit=local"];
@@ -239,6 +243,7 @@ fn a_renamed_column_stops_the_stream_until_an_operator_renames_it() {
 
 /// <https://github.com/debezium/debezium/pull/7668>
 #[test]
+#[ignore = "make test-long"]
 fn new_labels_and_types_are_created_but_renamed_labels_need_an_operator() {
     let (source, sink, site) = route("altered_types");
     source.run("create type mood as enum ('low'); create table m (id int primary key, m mood); insert into m values (1, 'low')");
@@ -274,6 +279,7 @@ fn new_labels_and_types_are_created_but_renamed_labels_need_an_operator() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_table_that_loses_its_key_leaves_the_publication() {
     let (source, sink, site) = route("altered_keyless");
     source.run("create table beside (id int primary key)");
@@ -311,6 +317,7 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn renamed_tables_are_copied_under_their_new_names() {
     let (source, sink, site) = route("altered_names");
     source.run("create index t_v on t (v)");
@@ -328,6 +335,7 @@ fn renamed_tables_are_copied_under_their_new_names() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn large_transactions_with_rolled_back_schema_changes_are_copied() {
     let (source, sink, site) = route("altered_undone");
     source.run(&format!("alter database {} set logical_decoding_work_mem = '64kB'", source.name));

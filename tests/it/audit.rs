@@ -74,6 +74,7 @@ fn there_and_back(from: Kind, to: Kind) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     let (source, sink) = (Log::create(Postgresql), Log::absent(Dynamodb));
     let insert = |time: &str, data: &str| {
@@ -114,6 +115,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn verify_finds_and_repairs_lost_and_forged_events() {
     let (source, sink) = (Log::create(Dynamodb), Log::create(Postgresql));
     source.emit(&events(0..20));
@@ -132,6 +134,7 @@ fn verify_finds_and_repairs_lost_and_forged_events() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn state_and_events_may_share_their_databases() {
     let (source, sink) = (Log::create(Postgresql), Log::absent(Postgresql));
     source.sql(PG_SCHEMA);
@@ -145,6 +148,7 @@ fn state_and_events_may_share_their_databases() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn uploads_in_the_tail_are_announced_before_their_batch() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for from in [Dynamodb, Postgresql] {

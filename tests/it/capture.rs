@@ -23,6 +23,7 @@ fn may_forget(source: &PgDb, at: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(300));
@@ -118,6 +119,7 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     let (shared, own) =
         (PgDb::create(pg::primary(), "slots", &items(5)), PgDb::create(pg::primary(), "slots", &items(5)));

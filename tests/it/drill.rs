@@ -116,6 +116,7 @@ fn copy_on_which_no_cluster_can_run_fails_the_drill() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());

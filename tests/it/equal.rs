@@ -42,6 +42,7 @@ fn tables_whose_joined_names_look_alike_stay_separate() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn sequences_are_usable_in_the_copy_and_compared_by_verify() {
     let tables = "create table t (id bigserial primary key, v text); insert into t (v) select 'old' from generate_series(1, 100)";
     let (source, sink, site) = route("serials", tables, "public.*");
@@ -67,6 +68,7 @@ fn sequences_are_usable_in_the_copy_and_compared_by_verify() {
 
 /// See <https://github.com/2ndQuadrant/pglogical/issues/228>.
 #[test]
+#[ignore = "make test-long"]
 fn naming_a_table_includes_the_rows_of_its_children() {
     let tables = "create table p (id int primary key, v text); create table c (primary key (id)) inherits (p);
         create table d (primary key (id)) inherits (c); insert into p values (1, 'p'); insert into c values (1, 'c');
@@ -85,6 +87,7 @@ fn naming_a_table_includes_the_rows_of_its_children() {
 
 /// See <https://github.com/airbytehq/airbyte/issues/45338>.
 #[test]
+#[ignore = "make test-long"]
 fn a_generated_column_must_also_be_generated_at_the_destination() {
     let tables =
         "create table t (a int primary key, b int generated always as (a * 2) stored); insert into t values (1)";
@@ -104,6 +107,7 @@ fn a_generated_column_must_also_be_generated_at_the_destination() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn objects_that_are_not_copied_are_listed() {
     let tables = "create table t (id int primary key, f oid); insert into t values (1, lo_from_bytea(0, '\\x6869'));
         create materialized view m as select id from t; create sequence free; select nextval('free') from generate_series(1, 9)";
@@ -137,6 +141,7 @@ fn objects_that_are_not_copied_are_listed() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_unreadable_table_is_named_and_the_others_are_compared() {
     let tables = "create table t (id int primary key); insert into t values (1)";
     let (source, sink, site) = route("unreadable", tables, "public.*");

@@ -1,7 +1,5 @@
 //! Temporary failures never end a stream that has worked: a failover of either side, a password rotation.
 
-use std::time::Duration;
-
 use crate::support::pg::{self, Pg};
 use crate::support::program::{Running, Site};
 use crate::support::teleport::{Item, PgDb, SqliteDb, items};
@@ -34,6 +32,7 @@ fn follow(name: &str, src: &str, dst: &str) -> (Site, Running) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn streams_from_and_to_a_server_survive_its_failover() {
     let folder = tempfile::tempdir().unwrap();
     let primary = pg::own("failover", &[]);
@@ -84,6 +83,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_rotated_password_is_awaited_while_running_and_at_startup() {
     let folder = tempfile::tempdir().unwrap();
     let server = pg::secondary();
@@ -123,6 +123,7 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     let (source, sink) = (PgDb::empty(pg::primary(), "taken"), PgDb::empty(pg::secondary(), "taken"));
     source.run("create table t (id int primary key)");

@@ -189,6 +189,7 @@ fn assert_told(site: &Site) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_copy_for_a_test_cluster_contains_no_secret() {
     for route in ROUTES {
         let canary = format!("Canary-Copy-{route}-{}", std::process::id());
@@ -208,6 +209,7 @@ fn a_copy_for_a_test_cluster_contains_no_secret() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_stream_for_a_test_cluster_delivers_no_secret() {
     for route in ROUTES {
         let canary = format!("Canary-Run-{route}-{}", std::process::id());
@@ -306,6 +308,7 @@ fn image() -> Vec<Item> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn renames_and_replacements_apply_to_every_change() {
     for route in ROUTES {
         let (route, site) = start("rules", route, "");
@@ -356,6 +359,7 @@ fn differs(site: &Site, wanted: [u64; 3]) {
 
 /// The destination is a running test cluster. Items that the image can never contain belong to that cluster.
 #[test]
+#[ignore = "make test-long"]
 fn resync_and_repair_touch_only_keys_that_the_image_can_contain() {
     for route in ROUTES {
         let (route, site) = start("heal", route, "");
@@ -393,6 +397,7 @@ fn resync_and_repair_touch_only_keys_that_the_image_can_contain() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_truncate_keeps_foreign_items_at_the_destination() {
     for route in ["ps", "pp"] {
         let (route, site) = start("truncate", route, "");
@@ -414,6 +419,7 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
     for route in ["ss", "pp"] {
         let route = Route::new("collide", route, &[item("/a/k", "{}")]);

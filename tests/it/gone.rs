@@ -115,11 +115,13 @@ fn changes_read_before_the_source_was_lost_reach_a_slow_sink() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_restart_after_the_loss_still_delivers_the_journal() {
     a_restart_brings_it(Weather::Cut, &[postgresql, etcd, dynamodb]);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_restart_delivers_the_journal_while_the_source_is_silent() {
     a_restart_brings_it(Weather::Silent, &[postgresql, etcd, dynamodb, streams]);
 }

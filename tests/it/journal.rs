@@ -151,6 +151,7 @@ fn journal_show_hides_secrets_unless_asked() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn journal_show_accepts_positions_and_times_as_bounds() {
     let captured = Captured::new("journal-range", &["s"], "");
     captured.fill();
@@ -184,6 +185,7 @@ fn journal_show_accepts_positions_and_times_as_bounds() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_flipped_byte_exits_with_4_and_names_its_location() {
     let captured = Captured::new("journal-flip", &["s"], "");
     captured.fill();
@@ -236,6 +238,7 @@ fn a_truncated_segment_is_damage_but_a_torn_write_is_not() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_encrypted_journal_is_listed_but_not_read_without_its_key() {
     let key = |digit: &str| format!(", key: '{}'", digit.repeat(64));
     let captured = Captured::new("journal-key", &["s"], &key("5"));

@@ -117,6 +117,7 @@ fn no_command_or_setting_overwrites_a_promoted_copy() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_cluster_started_on_a_partial_copy_keeps_its_authorities() {
     let folder = tempfile::tempdir().unwrap();
     let table = DynamoDb::create_at(simulated(&json!({})), "live_half", &[]);

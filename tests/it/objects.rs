@@ -96,6 +96,7 @@ fn forged_version_does_not_reach_the_copy() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn existing_object_is_never_replaced() {
     let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     ["source", "copy"].iter().for_each(|bucket| s3.create(bucket));
@@ -139,6 +140,7 @@ async fn stores_refuse_to_replace_an_object() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
     let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     write(&dir.path().join("large.tar"), &contents(1, 33 << 20));
@@ -169,6 +171,7 @@ fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
     let (mut s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     let yaml = pipeline("athena", &uri(dir.path()), &s3.uri("copy")) + "list_every: 1s";
@@ -187,6 +190,7 @@ fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn check_names_what_run_refuses() {
     let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     s3.create("source");
@@ -224,6 +228,7 @@ fn log_site(from: &Path, to: &Path) -> Site {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn log_files_are_followed_line_by_line_and_announce_recordings() {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));

@@ -175,6 +175,7 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_foreign_or_busy_slot_is_refused() {
     let f = Fixture::new("foreign");
     let name = f.options.slot();

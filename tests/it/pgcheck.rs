@@ -76,6 +76,7 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     let server = pg::primary();
     let database = server.database("check_weak");
@@ -110,6 +111,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn missing_write_permissions_at_the_destination_are_found() {
     let server = pg::primary();
     let database = server.database("check_dst");
@@ -157,6 +159,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_server_log_that_would_show_rows_is_found() {
     let server = pg::primary();
     let database = server.database("check_log");
@@ -215,6 +218,7 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_table_excluded_by_a_pattern_is_not_copied() {
     let (source, sink) = (PgDb::empty(pg::primary(), "left_out"), PgDb::empty(pg::secondary(), "left_out"));
     source.run("create table kept (id int primary key); insert into kept values (1); create table left_out (id int)");

@@ -184,6 +184,7 @@ pub fn secured(user: &str, more: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn each_sslmode_encrypts_and_verifies_as_libpq_says() {
     let password = format!("password={SECRET}");
     for (user, more, encrypted) in [
@@ -324,6 +325,7 @@ async fn each_login_method_works_and_a_wrong_password_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_client_certificate_logs_in_without_a_password() {
     let tls = "sslmode=verify-full sslrootcert=CERTS/ca.crt";
     for key in ["client.key", "client.pkcs1.key"] {
@@ -344,6 +346,7 @@ async fn a_client_certificate_logs_in_without_a_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
     let free = port::free();
     let user = format!("dbname=postgres user=postgres password={} sslmode=disable", pg::PASSWORD);
@@ -423,6 +426,7 @@ async fn a_rotated_password_is_read_from_its_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn passfile_socket_and_environment_complete_the_connection_string() {
     let server = &secure().pg;
     let dir = tempfile::tempdir().unwrap();

@@ -541,6 +541,7 @@ async fn a_foreign_session_with_the_recorded_process_id_is_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_second_role_can_take_over_after_the_statements_of_check() {
     let (server, database, table) = plain_table();
     let (first, _) = sink_of(server, &database, &format!("{database}_one"), true);
@@ -1139,6 +1140,7 @@ async fn values_of_all_types_arrive_in_binary_form() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn values_of_all_types_arrive_in_text_form() {
     all_types(false, 3).await;
     all_types(false, 1200).await;
@@ -1241,6 +1243,7 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_server_killed_during_commits_gets_each_of_them_once() {
     let server = Pg::start("sink-crash", &["fsync=on"]);
     let database = server.database("crash");
@@ -1323,6 +1326,7 @@ async fn proxy(server: &Pg) -> (u16, watch::Sender<u32>) {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     let (server, database, table) = plain_table();
     server.psql(
@@ -1383,6 +1387,7 @@ fn page(number: u64, all: Vec<Do>) -> Arc<Commit> {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn missing_tables_are_created_loaded_and_then_indexed() {
     let (source, server) = (pg::primary(), pg::secondary());
     let (from, to) = (source.database("made"), server.database("made"));

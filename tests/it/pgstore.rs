@@ -283,6 +283,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn the_binary_format_is_portable_except_for_object_ids() {
     let server = pg::primary();
     let database = server.database("portable");
@@ -470,6 +471,7 @@ fn make_odd_keys(server: &Pg, database: &str) {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn every_key_is_scanned_once_for_any_type_and_page_size() {
     let server = pg::primary();
     let database = server.database("odd_keys");
@@ -498,6 +500,7 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
     let server = pg::primary();
     let database = server.database("ranges");
@@ -551,6 +554,7 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_page_stays_small_when_rows_are_unexpectedly_long() {
     let server = pg::primary();
     // The server has to sort the second type of key.
@@ -593,6 +597,7 @@ async fn wait(what: &str, mut there: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_table_without_a_usable_index_is_not_read_for_each_page() {
     let server = pg::primary();
     let database = server.database("sorted_once");
@@ -699,6 +704,7 @@ async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
     let server = pg::primary();
     let database = server.database("frozen");
@@ -836,6 +842,7 @@ const TEXT_TYPES: &[(&str, &str)] = &[
 ];
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
     let server = pg::primary();
     for (binary, types) in [(true, TYPES.to_vec()), (false, [TYPES, TEXT_TYPES].concat())] {

@@ -219,6 +219,7 @@ fn line(row: &Row<'_>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_stream_resumed_anywhere_continues_exactly_there() {
     let mut stream =
         Stream::begin(pg::primary(), "resume", "create table t (id int primary key, v text, w text)").await;
@@ -452,6 +453,7 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_changed_primary_key_stops_the_stream_and_may_be_a_gap() {
     for (hint, identity, written) in [("keyed", "default", true), ("whole", "full", true), ("quiet", "default", false)]
     {
@@ -492,6 +494,7 @@ async fn a_changed_primary_key_stops_the_stream_and_may_be_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_reader_that_cancels_most_reads_gets_everything() {
     let mut stream = Stream::begin(streaming(), "impatient", "create table t (id int primary key, v text)").await;
     // More than the server buffers until the commit, so the tail stores it on disk.
@@ -556,6 +559,7 @@ async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
     let mut stream = Stream::begin(streaming(), "sidebyside", "create table t (id int primary key, v text)").await;
     let (client, connection) =
@@ -616,6 +620,7 @@ async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
     let mut stream = Stream::begin(streaming(), "stall", "create table t (id int primary key, v text)").await;
     let rows = "insert into t select g, repeat(md5(g::text), 30) from generate_series";

@@ -138,6 +138,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
     let server = pg::primary();
     let database = server.database("foreign");
@@ -192,6 +193,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_reader_that_releases_keeps_its_slot() {
     let site = Watched::new("released");
     let pinned = site.source.pin().await.unwrap();
@@ -250,6 +252,7 @@ async fn a_server_can_shut_down_while_the_sink_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
     let site = Watched::new("held");
     let (other, connection) =
@@ -316,6 +319,7 @@ const KV: &str =
     "create table kv (key bytea primary key, value bytea not null, expires timestamptz, revision uuid not null)";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_table_dropped_from_the_publication_is_a_gap() {
     let site = Watched::new("made_again").with(|options| {
         options.layout = Layout::Teleport;
@@ -352,6 +356,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn an_unmanaged_publication_error_contains_a_working_statement() {
     let site = Watched::new("unmanaged").with(|_| {});
     let pinned = site.source.pin().await.unwrap();
@@ -372,6 +377,7 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
     let site = Watched::new("patient").with(|_| {});
     let pinned = site.source.pin().await.unwrap();
@@ -389,6 +395,7 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn partitions_that_arrive_with_rows_are_a_gap_and_others_are_not() {
     let site = Watched::new("regrouped").with(|_| {});
     site.sql(

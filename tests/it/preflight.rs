@@ -111,6 +111,7 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 12] = [
 ];
 
 #[test]
+#[ignore = "make test-long"]
 fn check_names_every_table_that_run_refuses() {
     let (source, sink) = (PgDb::empty(pg::primary(), "refused"), PgDb::empty(pg::secondary(), "refused"));
     let mut all = Vec::new();
@@ -194,6 +195,7 @@ fn yaml(name: &str, source: &PgDb, sink: &PgDb) -> String {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn extensions_that_tables_need_are_created_at_the_destination() {
     let (source, sink, site) = route("needs_extensions");
     source.run(
@@ -210,6 +212,7 @@ fn extensions_that_tables_need_are_created_at_the_destination() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     let (source, sink, site) = route("lacks_schema");
     source.run(
@@ -269,6 +272,7 @@ fn load_schema(server: &Pg, source: &PgDb, sink: &PgDb) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_destination_with_unrelated_data_is_refused() {
     let (source, sink, site) = route("other_data");
     source.run("create table users (id int primary key, v text); insert into users values (1, 'a')");
@@ -294,6 +298,7 @@ fn ascii(server: &'static Pg, hint: &str) -> PgDb {
 
 // https://github.com/dimitri/pgcopydb/issues/874
 #[test]
+#[ignore = "make test-long"]
 fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
     let source = ascii(pg::primary(), "ascii");
     source

@@ -162,6 +162,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn sqlite_is_promoted_and_the_cluster_goes_home() {
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path());
@@ -170,6 +171,7 @@ fn sqlite_is_promoted_and_the_cluster_goes_home() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_is_promoted_and_the_cluster_goes_home() {
     let sink = PgDb::empty(pg::secondary(), "promote");
     let has = |key: &str| sink.dump(now_us()).iter().any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))));
@@ -177,6 +179,7 @@ fn postgresql_is_promoted_and_the_cluster_goes_home() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn etcd_is_promoted_and_the_cluster_goes_home() {
     let sink = EtcdDb::empty(etcd::sink(), "promote");
     let put = |item: &Item| sink.put(&item.key, item.value.as_deref().unwrap());
@@ -184,6 +187,7 @@ fn etcd_is_promoted_and_the_cluster_goes_home() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn dynamodb_is_promoted_and_the_cluster_goes_home() {
     let sink = DynamoDb::absent_at(simulated(&json!({})), "promote");
     let put = |item: &Item| sink.fill(std::slice::from_ref(item));
@@ -255,6 +259,7 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
 
 /// A lost region may accept connections and say nothing. Each request to it would wait for its timeout.
 #[test]
+#[ignore = "make test-long"]
 fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
     let (source, way) =
@@ -272,6 +277,7 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
 
 /// Only the source knows which tables are copies.
 #[test]
+#[ignore = "make test-long"]
 fn copies_of_tables_are_promoted_although_their_source_is_lost() {
     let server = pg::own("promote-raw", &[]);
     let (source, sink) = (PgDb::empty(server, "promote_raw"), PgDb::empty(pg::secondary(), "promote_raw"));
@@ -402,6 +408,7 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: u32, dis
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
     for (copy, rounds) in [(lost_source("promote-killed"), 12), (copied("promote-killed-source"), 6)] {
         promote_disturbed(copy, rounds, |site, round, took| {
@@ -413,6 +420,7 @@ fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_copy_that_differs_is_refused_and_remembered() {
     let (folder, site) = copied("promote-differs");
     SqliteDb::at(folder.path().join("dst")).delete("/apps/foo");
@@ -429,6 +437,7 @@ fn a_copy_that_differs_is_refused_and_remembered() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_process_that_waits_for_its_lost_source_is_stopped() {
     let (_folder, site) = lost_source("promote-waiting");
     let waiting = site.start("run", &[]);

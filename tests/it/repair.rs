@@ -49,6 +49,7 @@ fn a_repair_returns_only_when_it_is_durable() {
 
 /// A destination that lacks a row cannot apply a partial update to it. The process stops and names the repair.
 #[test]
+#[ignore = "make test-long"]
 fn a_partial_update_of_a_missing_row_names_the_repair() {
     let (source, sink) = (PgDb::empty(pg::primary(), "missing"), PgDb::empty(pg::secondary(), "missing"));
     // PostgreSQL stores a large value outside its row if it does not compress. An update of another column

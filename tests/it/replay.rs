@@ -64,12 +64,14 @@ fn sqlite_changes_are_replayed_between_times_and_positions() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn postgresql_changes_are_replayed_between_times_and_positions() {
     let source = Db::Pg(PgDb::create(pg::own("replay", &[]), "replay", &items(100)));
     from_place_to_place(&Past::made("replay-pg", source, 4, Db::write));
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_dry_run_counts_changes_and_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
@@ -93,6 +95,7 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
     let folder = tempfile::tempdir().unwrap();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
@@ -153,6 +156,7 @@ fn large(n: u64) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_partial_update_needs_the_state_before_it() {
     let source = PgDb::create(pg::own("replay_toast", &[]), "replay_toast", &items(30));
     source.run("alter table kv replica identity default");
@@ -185,6 +189,7 @@ fn a_partial_update_needs_the_state_before_it() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn replay_refuses_a_destination_that_follows_its_source() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(30));

@@ -1,12 +1,10 @@
 //! `restore` recreates the state of any moment from a journal. The result must match what the source's own
 //! tools showed then.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
 use crate::support::pg;
-use crate::support::program::{Running, Site};
+use crate::support::program::Site;
 use crate::support::scale::{PLANTED, pick};
 use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
 use crate::support::until::PATIENCE;
@@ -198,6 +196,7 @@ fn every_instant(past: &Past, to_pg: bool) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn any_moment_of_sqlite_can_be_restored_without_its_source() {
     let folder = tempfile::tempdir().unwrap();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
@@ -207,12 +206,14 @@ fn any_moment_of_sqlite_can_be_restored_without_its_source() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn any_moment_of_postgresql_can_be_restored_into_either_backend() {
     let source = Db::Pg(PgDb::create(pg::own("restore", &[]), "restore", &items(200)));
     every_instant(&Past::made("restore-pg", source, 6, Db::write), true);
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_impossible_restore_is_refused_and_names_the_possible_range() {
     let folder = tempfile::tempdir().unwrap();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
@@ -295,6 +296,7 @@ fn raw(db: &PgDb) -> String {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
     let source = PgDb::empty(pg::primary(), "raw_past");
     source.run(

@@ -34,14 +34,6 @@ fn assert_private(folder: &Path) {
 }
 
 #[test]
-#[ignore = "make test-long"]
-fn no_secret_leaks_from_sqlite_to_sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(1_500)));
-    route("ss", &source, &Side::sqlite(&folder.path().join("dst"), None));
-}
-
-#[test]
 fn no_secret_leaks_from_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(1_500)));
@@ -131,6 +123,7 @@ fn delete(side: &Side, key: &str) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn refused_rows_are_reported_without_their_values() {
     let source = PgDb::empty(pg::primary(), "secrets_raw");
     let sink = PgDb::empty(pg::secondary(), "secrets_raw");

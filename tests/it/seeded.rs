@@ -2,7 +2,6 @@
 //! the differences.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -56,6 +55,7 @@ fn written(db: &DynamoDb, before: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_table_restored_by_other_tools_is_completed_and_followed() {
     let server = simulated(&json!({}));
     let drift = drift(600);
@@ -94,6 +94,7 @@ fn a_table_restored_by_other_tools_is_completed_and_followed() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_killed_copy_by_difference_is_finished_with_any_configuration() {
     let folder = tempfile::tempdir().unwrap();
     let server = simulated(&json!({}));
@@ -248,6 +249,7 @@ fn comes_back(name: &str, src: &str, dst: &str, remove: impl FnOnce(), look: imp
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn tables_dropped_from_a_copy_are_copied_again() {
     let source = PgDb::create(pg::primary(), "seeded_gone", &items(50));
     source.run(

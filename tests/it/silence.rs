@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
@@ -54,6 +54,7 @@ fn silent_seconds(reason: &str) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn status_reports_an_unreachable_source_with_the_copys_state() {
     let Case { source, way, sink, site, running, _folder } = Case::begin("silence", &format!("silence={SILENCE}s"));
 
@@ -81,6 +82,7 @@ fn status_reports_an_unreachable_source_with_the_copys_state() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
@@ -113,6 +115,7 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
 
 /// The status and the log must lead an operator to the session that holds a lock at the destination.
 #[test]
+#[ignore = "make test-long"]
 fn status_names_the_session_that_blocks_the_destination() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
@@ -143,6 +146,7 @@ fn status_names_the_session_that_blocks_the_destination() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_program_started_before_its_source_waits_for_it() {
     let Case { source, way, sink, site, running, _folder } = Case::start("early", "", Weather::Cut);
     site.wait("the program waits for its source", PATIENCE, || {

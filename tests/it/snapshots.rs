@@ -239,6 +239,7 @@ fn begun_anew(name: &str, source: &Source) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_interrupted_sqlite_snapshot_is_taken_again_and_is_exact() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(pick(12_000, 200_000)));
@@ -246,12 +247,14 @@ fn an_interrupted_sqlite_snapshot_is_taken_again_and_is_exact() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_interrupted_postgresql_snapshot_is_taken_again_and_is_exact() {
     let source = PgDb::create(pg::own("snapshots", &[]), "snapshots", &items(pick(12_000, 200_000)));
     begun_anew("snapshots-pg", &Source::Pg(source));
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_snapshot_is_taken_every_period_or_never() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(50));

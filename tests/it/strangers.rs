@@ -41,6 +41,7 @@ fn assert_refused(refused: &Finished, why: &str) {
 const OTHER: &str = "the source is not the one that was copied";
 
 #[test]
+#[ignore = "make test-long"]
 fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     let source = database(pg::primary(), "anew", "(1, 'a'), (2, 'b')");
     let sink = PgDb::empty(pg::secondary(), "anew");
@@ -137,6 +138,7 @@ fn a_copy_of_a_dynamodb_table_survives_a_recreated_source() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
     let one = database(pg::primary(), "tenant1", "(1, 'tenant 1'), (2, 'tenant 1')");
     let other = database(pg::primary(), "tenant2", "(1, 'tenant 2')");
@@ -155,6 +157,7 @@ fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_repeated_clone_deletes_only_what_the_source_deleted() {
     let source = database(pg::primary(), "cron", "(1, 'a'), (2, 'b'), (3, 'c')");
     let sink = PgDb::empty(pg::secondary(), "cron");
@@ -209,6 +212,7 @@ fn follow(site: &Site) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
     let one = database(pg::primary(), "merged1", "(1, 'one'), (2, 'one')");
     let other = database(pg::primary(), "merged2", "(11, 'other')");
@@ -226,6 +230,7 @@ fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
     let server = boto::simulated(&json!({}));
     let [one, other, sink] = ["merged1", "merged2", "merged"].map(boto::name);
@@ -267,6 +272,7 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     let one = etcd::Etcd::start("merged", etcd::Release::usual(), &etcd::Setup::default());
     let (other, sink, prefix) = (etcd::source(), etcd::sink(), etcd::prefix("merged"));
@@ -297,6 +303,7 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     let (here, there) = (database(pg::primary(), "onward", "(1, 'a')"), PgDb::empty(pg::secondary(), "onward"));
     let onward = Site::new("way-onward", &format!("name: way-onward\n{}", yaml(&here, &there)));
@@ -333,6 +340,7 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_second_pipeline_of_the_same_name_does_not_alter_the_publication() {
     let source = database(pg::primary(), "twice", "(1, 'a')");
     source.run("create table u (id int primary key)");

@@ -17,6 +17,7 @@ fn route(name: &str) -> (PgDb, PgDb, Site) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn tables_with_user_defined_types_are_compared_repaired_and_resynced() {
     let (source, sink, site) = route("usertypes");
     // More rows than a page or a connection's buffers hold. In the second table, the key has such a type, too.
@@ -50,6 +51,7 @@ fn tables_with_user_defined_types_are_compared_repaired_and_resynced() {
 
 /// <https://github.com/dimitri/pgcopydb/issues/33> and <https://github.com/dimitri/pgcopydb/issues/844>
 #[test]
+#[ignore = "make test-long"]
 fn changes_of_a_parent_table_do_not_affect_its_children() {
     let (source, sink, site) = route("inherited");
     let tables = "create table p (id int primary key, v text, big text); alter table p alter big set storage external;

@@ -75,6 +75,7 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
 
 /// <https://github.com/2ndQuadrant/pglogical/pull/436>
 #[test]
+#[ignore = "make test-long"]
 fn an_index_whose_build_failed_is_not_enforced() {
     let (source, sink) = (PgDb::empty(pg::primary(), "invalid"), PgDb::empty(pg::secondary(), "invalid"));
     source.run("create table u (id int primary key, mail text); insert into u values (1, 'a'), (2, 'a')");

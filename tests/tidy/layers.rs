@@ -228,7 +228,7 @@ fn engine_has_no_import_circle() {
     for (path, source) in sources() {
         let Some(rest) = path.strip_prefix("src/engine/").filter(|rest| *rest != "mod.rs") else { continue };
         let own = rest.split(['/', '.']).next().unwrap();
-        for (number, named) in named_in_engine(&source) {
+        for (number, named) in named_in_engine(source) {
             if rank(own).zip(rank(&named)).is_none_or(|(own, named)| own > named) {
                 findings.push(format!("{path}:{number}: `{own}` may not name `{named}`, which is above it"));
             }

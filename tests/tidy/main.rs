@@ -13,6 +13,7 @@ mod shape;
 mod words;
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use lines::Source;
 
@@ -46,26 +47,29 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
 }
 
 /// The parsed files of driftless itself.
-pub fn sources() -> Vec<(String, Source)> {
+pub fn sources() -> Vec<&'static (String, Source)> {
     rust(&["src"])
 }
 
 /// The parsed files of all programs.
-pub fn programs() -> Vec<(String, Source)> {
+pub fn programs() -> Vec<&'static (String, Source)> {
     rust(&["src", "simulator/src"])
 }
 
 /// The parsed Rust files in these places.
-pub fn rust(places: &[&str]) -> Vec<(String, Source)> {
-    let parse = |file: File| {
-        let mut source = Source::parse(&file.text);
-        // A test module in its own file. Its `#[cfg(test)]` is in the file that declares it.
-        if file.path.ends_with("_tests.rs") || file.path.ends_with("/tests.rs") {
-            source.lines.iter_mut().for_each(|line| line.test = true);
-        }
-        (file.path, source)
-    };
-    files(places, ".rs").into_iter().map(parse).collect()
+pub fn rust(places: &[&str]) -> Vec<&'static (String, Source)> {
+    static PARSED: LazyLock<Vec<(String, Source)>> = LazyLock::new(|| {
+        let parse = |file: File| {
+            let mut source = Source::parse(&file.text);
+            // A test module in its own file. Its `#[cfg(test)]` is in the file that declares it.
+            if file.path.ends_with("_tests.rs") || file.path.ends_with("/tests.rs") {
+                source.lines.iter_mut().for_each(|line| line.test = true);
+            }
+            (file.path, source)
+        };
+        files(&["src", "simulator", "tests", "benches"], ".rs").into_iter().map(parse).collect()
+    });
+    PARSED.iter().filter(|(path, _)| places.iter().any(|place| Path::new(path).starts_with(place))).collect()
 }
 
 /// Fails with all findings, if there are any.

@@ -135,7 +135,7 @@ fn no_unfinished_code_or_disabled_tests() {
     const MACROS: &[&str] = &["dbg!", "todo!", "unimplemented!"];
     let mut findings = Vec::new();
     for (path, source) in rust(&["src", "simulator", "tests", "benches"]) {
-        let file = std::fs::read_to_string(root().join(&path)).unwrap();
+        let file = std::fs::read_to_string(root().join(path)).unwrap();
         for (number, (line, text)) in source.lines.iter().zip(file.lines()).enumerate() {
             if let Some(word) = MACROS.iter().find(|word| line.code.contains(**word)) {
                 findings.push(format!("{path}:{}: `{word}`", number + 1));

@@ -152,6 +152,7 @@ fn an_endpoint_from_the_environment_must_use_tls() {
 
 /// One log line must tell an operator which machine the program contacted, and what the network reports about it.
 #[test]
+#[ignore = "make test-long"]
 fn an_error_names_region_address_proxy_and_cause() {
     let proxy = "HTTP_PROXY=http://user:planted-proxy@127.0.0.1:2";
     let told = |hint: &str, keys: &str, more: &[&str]| {

@@ -90,6 +90,7 @@ fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(count()));
@@ -221,6 +222,7 @@ fn items_too_large_for_etcd_are_skipped_and_the_stream_continues() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn missing_or_unreachable_tables_are_errors_and_are_not_created() {
     let sink = DynamoDb::absent("wrong");
     let absent = DynamoDb::absent("absent");

@@ -41,9 +41,7 @@ async fn a_long_run_of_empty_pages_is_not_the_head() {
 }
 
 #[test]
-#[should_panic(
-    expected = "known fault: a replica is called consistent while old records are replayed over its snapshot"
-)]
+#[should_panic(expected = "known fault: a replica is called consistent while old records overwrite its snapshot")]
 fn a_consistent_replica_has_no_value_that_was_replaced_before_it_began() {
     // Pages of two minutes show the fault for most of a minute. With these it lasts longer than any test is held up.
     let source = Simulated::start(&json!({"page_seconds": 5, "get_records_per_second": 0}), 1);
@@ -58,8 +56,5 @@ fn a_consistent_replica_has_no_value_that_was_replaced_before_it_began() {
     site.until_caught_up(Duration::from_secs(300));
     let ann = sink.query("select cast(value as text) from kv where key = '/users/ann'");
     assert!(ann == "admin" || ann == "revoked", "the replica has {ann:?}, which the source never had");
-    assert_eq!(
-        ann, "revoked",
-        "known fault: a replica is called consistent while old records are replayed over its snapshot"
-    );
+    assert_eq!(ann, "revoked", "known fault: a replica is called consistent while old records overwrite its snapshot");
 }

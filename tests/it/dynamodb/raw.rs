@@ -12,7 +12,6 @@ use crate::support::boto::{Dynamo, bytes, name, server, simulated};
 use crate::support::program::Site;
 use crate::support::scale::pick;
 use crate::support::teleport::now_us;
-use crate::support::until::PATIENCE;
 
 /// Creates Teleport's table of audit events, with its index.
 fn audit(table: &str) {

@@ -26,6 +26,7 @@ fn replace(sink: &DynamoDb, held: Option<&[Value]>) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
     let folder = tempfile::tempdir().unwrap();
     let all = items(40);
@@ -56,6 +57,7 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn changes_made_while_the_stream_was_off_are_resynced() {
     let folder = tempfile::tempdir().unwrap();
     let (source, sink) = (DynamoDb::create("switched-off", &items(40)), SqliteDb::at(folder.path().join("dst")));

@@ -67,10 +67,12 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
     running.stop(LONG);
+    crate::support::scale::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
     assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn spiceai_10754_an_outdated_checkpoint_causes_only_one_gap() {
     let source = Simulated::start(&json!({"seed": 5, "get_records_per_second": 0}), 1);
     source.put("/a", b"1", None);
@@ -92,6 +94,7 @@ fn spiceai_10754_an_outdated_checkpoint_causes_only_one_gap() {
 
 /// driftless changes the settings of a source table only if `manage` allows it.
 #[test]
+#[ignore = "make test-long"]
 fn manage_stream_enables_a_missing_stream() {
     let source = Simulated::start(&json!({"seed": 6, "get_records_per_second": 0}), 1);
     source.put("/a", b"1", None);
@@ -181,6 +184,7 @@ fn a_stream_without_new_images_is_refused() {
 /// of their own in each item, and driftless must leave those to each table:
 /// <https://github.com/silvermine/dynamodb-table-sync/pull/5>
 #[test]
+#[ignore = "make test-long"]
 fn raw_tables_are_followed_and_repaired_without_global_table_attributes() {
     let (from, to) = (name("maps"), name("maps"));
     server().call(

@@ -12,7 +12,7 @@ use driftless::pool::Pool;
 use driftless::source::{Source as _, Tail};
 use serde_json::{Value, json};
 
-use crate::support::scale::full;
+use crate::support::scale::{figure, full};
 use crate::support::simulated::{Simulated, TABLE};
 
 const LONG: Duration = Duration::from_secs(120);
@@ -420,7 +420,8 @@ async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() 
     let begun = std::time::Instant::now();
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
-    assert!(!full() || begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    figure("6.8", "dynamodb-new-shard", format!("its first record is read after {:?}", begun.elapsed()));
+    assert!(!full() || begun.elapsed() < Duration::from_secs(5));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -171,6 +171,7 @@ async fn a_table_belongs_to_one_stream_and_a_stream_to_one_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn only_one_of_two_concurrent_new_streams_gets_the_table() {
     for round in 0..8 {
         let table = name("begun");

@@ -27,7 +27,9 @@ async fn refused(options: &Options) -> Error {
 
 #[tokio::test]
 async fn a_server_reports_its_cluster_and_its_version() {
-    for (server, version) in etcd::each_version().into_iter().zip(["3.6.", "3.4."]) {
+    for release in Release::tested() {
+        let (server, version) =
+            (etcd::own("version", release, &[]), if release == Release::New { "3.6." } else { "3.4." });
         let cluster = Cluster::new(&options(server, "/t/")).unwrap();
         let live = cluster.live().await.unwrap();
         assert!(live.version.to_string().starts_with(version), "{}", live.version);
@@ -40,6 +42,7 @@ async fn a_server_reports_its_cluster_and_its_version() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_user_logs_in_and_login_errors_hide_the_password() {
     for release in Release::tested() {
         let server = Etcd::start(&format!("login-{release:?}"), release, &Setup::default());
@@ -94,6 +97,7 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
 
 /// An operator may change the password before the file. That must not end a running process.
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_changed_password_is_read_again_from_the_file() {
     let server = Etcd::start("rotated", Release::usual(), &Setup::default());
     server.put("/app//k", &etcd::base64(b"v"));
@@ -212,6 +216,7 @@ async fn secretive(server: u16) -> u16 {
 
 /// <https://github.com/etcd-io/etcd/issues/21663>
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_member_that_reports_its_status_only_to_root_is_usable() {
     let server = Etcd::start("secretive", Release::usual(), &Setup::default());
     server.put("/app//k", &etcd::base64(b"v"));
@@ -255,6 +260,7 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
 
 /// Missing keepalives reveal a dead peer.
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_silent_peer_is_abandoned() {
     let server = etcd::source();
     let prefix = etcd::prefix("silent");
@@ -329,6 +335,7 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
     let certificates = Certificates::new();
     let setup = Setup { certificates: Some(&certificates), ..Setup::default() };

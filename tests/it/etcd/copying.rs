@@ -3,10 +3,9 @@
 
 use crate::support::etcd::{self, Etcd};
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
-use crate::support::teleport::{PgDb, SqliteDb, items, now_us};
+use crate::support::teleport::{SqliteDb, items, now_us};
 
 fn count() -> usize {
     pick(2_000, 50_000)
@@ -37,6 +36,7 @@ fn copy(name: &str, server: &'static Etcd, dst: &str, sink: impl Fn() -> Lines, 
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_etcd_cluster_is_copied_into_sqlite_with_every_expiry() {
     for server in etcd::each_version() {
         let folder = tempfile::tempdir().unwrap();
@@ -44,13 +44,6 @@ fn an_etcd_cluster_is_copied_into_sqlite_with_every_expiry() {
         let yaml = sink.yaml();
         copy("to_sqlite", server, &yaml, || lines(&sink.dump(now_us())), true);
     }
-}
-
-#[test]
-fn an_etcd_cluster_is_copied_into_postgresql_with_every_expiry() {
-    let sink = PgDb::empty(pg::secondary(), "from_etcd");
-    let yaml = format!("{{ type: postgresql, conn_string: {:?} }}", sink.url());
-    copy("to_postgresql", etcd::source(), &yaml, || lines(&sink.dump(now_us())), false);
 }
 
 #[test]

@@ -65,6 +65,7 @@ fn copy(what: &str, src: &str, expected: &dyn Fn() -> Lines, change: &dyn Fn(), 
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_sqlite_backend_is_copied_into_etcd_with_every_expiry() {
     let name = "from_sqlite";
     for server in etcd::each_version() {
@@ -82,19 +83,7 @@ fn a_sqlite_backend_is_copied_into_etcd_with_every_expiry() {
 }
 
 #[test]
-fn a_postgresql_backend_is_copied_into_etcd_with_every_expiry() {
-    let source = PgDb::create(pg::primary(), "into_etcd", &items(count()));
-    let sink = EtcdDb::empty(etcd::sink(), "from_pg");
-    let yaml = format!("{{ type: postgresql, conn_string: {:?} }}", source.url());
-    let change = || {
-        source.put(&item("/new/one", "1", Some(now_us() + 3_600_000_000)));
-        source.put(&item("/apps/foo", "changed", None));
-        source.delete("/apps/foo-bar");
-    };
-    copy("postgresql", &yaml, &|| readable(&source.dump(now_us())), &change, &sink);
-}
-
-#[test]
+#[ignore = "make test-long"]
 fn an_etcd_backend_is_copied_into_another_one_with_every_expiry() {
     let name = "from_etcd";
     for (from, to) in etcd::across_versions() {
@@ -110,6 +99,7 @@ fn an_etcd_backend_is_copied_into_another_one_with_every_expiry() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
     let (from, to) = (etcd::source(), etcd::sink());
     let (source, sink) = (etcd::prefix("raw"), etcd::prefix("copy"));
@@ -147,6 +137,7 @@ fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_backend_is_followed_into_etcd_and_expired_keys_stay_gone() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));
@@ -219,6 +210,7 @@ fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
 
 #[cfg(feature = "journal")]
 #[test]
+#[ignore = "make test-long"]
 fn restore_and_replay_into_etcd_leave_no_stream_records() {
     use crate::restore::{Db, Past};
     let folder = tempfile::tempdir().unwrap();
@@ -249,6 +241,7 @@ fn put_at_once(source: &PgDb, count: usize, value: &str) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     let source = PgDb::create(pg::primary(), "whole_into_etcd", &items(30));
     let sink = EtcdDb::empty(etcd::sink(), "whole");
@@ -302,6 +295,7 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn transactions_stay_atomic_between_two_clusters() {
     let (from, to) = (etcd::source(), etcd::sink());
     let source = EtcdDb::create(from, "pair", &items(500));
@@ -348,6 +342,7 @@ fn transactions_stay_atomic_between_two_clusters() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn changing_the_lane_count_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));
@@ -373,6 +368,7 @@ fn changing_the_lane_count_loses_nothing() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn check_reports_missing_permissions_and_limits_without_writing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(50));

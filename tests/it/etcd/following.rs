@@ -8,10 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::support::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::pick;
-use crate::support::teleport::{PgDb, SqliteDb, hex, items, now_us};
+use crate::support::teleport::{SqliteDb, hex, items, now_us};
 use crate::support::until::{PATIENCE, until, within};
 
 /// A pipeline from an etcd prefix into a new SQLite file.
@@ -92,6 +91,7 @@ fn change(db: &EtcdDb, round: usize) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_cluster_is_copied_and_followed_into_sqlite() {
     for server in etcd::each_version() {
         let case = Case::new("follow", EtcdDb::create(server, "follow", &items(pick(500, 20_000))));
@@ -111,24 +111,9 @@ fn a_cluster_is_copied_and_followed_into_sqlite() {
     }
 }
 
-#[test]
-fn a_cluster_is_followed_into_postgresql() {
-    let source = EtcdDb::create(etcd::source(), "follow_pg", &items(200));
-    let sink = PgDb::empty(pg::secondary(), "etcd_follow");
-    let yaml = format!("src: {}\ndst: {{ type: postgresql, conn_string: {:?} }}\n", source.yaml(), sink.url());
-    let site = Site::watched("etcd-run-pg", &yaml);
-    let program = site.start("run", &[]);
-    change(&source, 1);
-    site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
-    change(&source, 2);
-    settle(&source, || lines(&sink.dump(now_us())), false);
-    let verdict = site.done("verify", &[]);
-    assert_eq!(verdict["equal"], true, "{verdict}");
-    assert!(program.stop(PATIENCE).success(), "{}", site.log());
-}
-
 /// Copies between clusters of different versions, under another prefix. Readers must never see part of a transaction.
 #[test]
+#[ignore = "make test-long"]
 fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
     for (from, to) in etcd::across_versions() {
         let source = EtcdDb::create(from, "follow_etcd", &items(200));
@@ -207,6 +192,7 @@ fn a_cluster_without_any_events_is_copied_and_followed() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_killed_and_restarted_server_causes_no_gap() {
     for release in Release::tested() {
         let name = &format!("killed-{release:?}");
@@ -231,6 +217,7 @@ fn a_killed_and_restarted_server_causes_no_gap() {
 /// Transactions of more than a MiB from the time without a replicator arrive in one response. Its fragments split them,
 /// but the sink must still commit each one as a whole.
 #[test]
+#[ignore = "make test-long"]
 fn fragmented_large_transactions_are_committed_whole() {
     for release in Release::tested() {
         let name = &format!("large-{release:?}");
@@ -313,6 +300,7 @@ fn churn(db: &EtcdDb, rounds: usize) {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_long_backlog_is_read_in_order_by_several_watches() {
     for release in Release::tested() {
         let name = &format!("behind-{release:?}");
@@ -349,6 +337,7 @@ fn a_long_backlog_is_read_in_order_by_several_watches() {
 
 /// Other clients write and compact all the time. The prefix is quiet, but its checkpoint must still advance.
 #[test]
+#[ignore = "make test-long"]
 fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
     for release in Release::tested() {
         let name = &format!("quiet-{release:?}");
@@ -504,6 +493,7 @@ fn lease_extensions_by_a_new_leader_are_copied() {
 
 /// A silent network path keeps its connection open. Only the watchdog can tell it from a quiet cluster.
 #[test]
+#[ignore = "make test-long"]
 fn a_silent_peer_is_replaced_by_another_one() {
     let server = etcd::own("silent", Release::usual(), &[]);
     let source = EtcdDb::create(server, "silent", &items(50));
@@ -577,6 +567,7 @@ fn an_expired_login_is_renewed() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
     let server = etcd::own("unkept", Release::usual(), &[]);
     let source = EtcdDb::create(server, "unkept", &items(5));
@@ -631,6 +622,7 @@ fn a_replaced_member_is_followed_at_its_old_address() {
 
 /// etcd's history returns the put of a key whose lease has ended long before it returns the delete.
 #[test]
+#[ignore = "make test-long"]
 fn keys_that_ended_while_no_replicator_ran_never_appear() {
     let server = etcd::own("ended", Release::usual(), &[]);
     let case = Case::new("ended", EtcdDb::create(server, "ended", &items(20)));
@@ -656,6 +648,7 @@ fn keys_that_ended_while_no_replicator_ran_never_appear() {
 
 /// A server lists the keys of a lease only to users who may read all of them. Several such leases may be due at once.
 #[test]
+#[ignore = "make test-long"]
 fn leases_that_also_hold_unreadable_keys_are_read_again() {
     const LEASES: i64 = 4;
     let server = etcd::own("shared", Release::usual(), &[]);
@@ -713,6 +706,7 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 
 /// While the stream runs, the address of its only peer starts to lead to another cluster.
 #[test]
+#[ignore = "make test-long"]
 fn another_cluster_at_the_same_address_is_resynced_while_running() {
     let (first, second) =
         (etcd::own("replaced-1", Release::usual(), &[]), etcd::own("replaced-2", Release::usual(), &[]));

@@ -1,7 +1,7 @@
 //! The journal of an etcd cluster: captured while the sink is down, and restored to any moment after the
 //! cluster is gone.
 
-use crate::restore::{self, rfc3339, shown, snapshots};
+use crate::restore::{rfc3339, shown, snapshots};
 use crate::support::etcd::{self};
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::program::Site;
@@ -20,6 +20,7 @@ fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
     let server = etcd::source();
     let source = EtcdDb::create(server, "captured", &items(100));
@@ -48,6 +49,7 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn any_moment_of_a_lost_cluster_can_be_restored() {
     let server = etcd::source();
     let source = EtcdDb::create(server, "restored", &items(100));
@@ -87,6 +89,7 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
 
 /// Two prefixes of one cluster are two destinations, although etcd stores their stream records side by side.
 #[test]
+#[ignore = "make test-long"]
 fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(100));

@@ -90,6 +90,7 @@ async fn raw_keys_may_be_any_bytes_except_our_own_records() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn every_key_is_scanned_once_for_any_number_of_ranges() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("ranges");
@@ -138,6 +139,7 @@ async fn reads_respect_the_servers_operation_limit() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn pages_of_large_values_stay_within_the_response_limit() {
     let server = Etcd::start("large", Release::usual(), &Setup::default());
     let value = vec![b'x'; 1_400_000];
@@ -159,6 +161,7 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_snapshot_is_consistent_until_it_is_compacted() {
     for release in Release::tested() {
         let server = Etcd::start(&format!("view-{release:?}"), release, &Setup::default());
@@ -198,6 +201,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn leased_keys_have_accurate_and_stable_expiries() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("leases");
@@ -226,6 +230,7 @@ async fn leased_keys_have_accurate_and_stable_expiries() {
 }
 
 #[tokio::test]
+#[ignore = "make test-long"]
 async fn a_renewed_lease_has_a_later_expiry() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("renewed");

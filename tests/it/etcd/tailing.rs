@@ -54,6 +54,7 @@ async fn put_each(server: &Etcd, prefix: &str, keys: usize) {
 /// The server has already sent everything to the watch, so a compaction does not affect it. But additional watches for
 /// reading ahead would start in compacted history.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
     let server = Etcd::start("told", Release::usual(), &Setup::default());
@@ -72,6 +73,7 @@ async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
 
 /// If a copy cannot be written for longer than a lease lasts, keys expire there although their lease is kept alive.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn no_head_is_reported_before_overdue_leases_are_read_again() {
     let (server, prefix) = (etcd::source(), etcd::prefix("deaf"));
     let lease = server.grant(3);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use driftless::backends::etcd::body::Body;
 use driftless::backends::etcd::{Cluster, EtcdSink, Options, Role};
@@ -100,6 +99,7 @@ async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn commits_use_the_servers_limits_and_never_exceed_them() {
     let setup = Setup { options: &["--max-txn-ops=20", "--max-request-bytes=400000"], ..Setup::default() };
     let small = Etcd::start("small", Release::usual(), &setup);
@@ -160,6 +160,7 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
     for server in etcd::each_version() {
         let rig = into(server, |_| ());
@@ -241,6 +242,7 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn keys_get_their_own_expiry_back_after_an_election() {
     for release in Release::tested() {
         let server = Etcd::start("elects", release, &Setup::default());
@@ -280,6 +282,7 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn expired_and_empty_items_are_deleted_instead_of_written() {
     let server = etcd::sink();
     let rig = into(server, |_| ());
@@ -429,6 +432,7 @@ async fn loop_until_refused(writer: &mut Box<dyn Writer>, value: &[u8]) -> (u64,
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
     for release in Release::tested() {
         let server = Etcd::start("roles", release, &Setup::default());

@@ -434,6 +434,7 @@ fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn damage_of_auxiliary_files_costs_nothing() {
     let source = Side::pg(pg::primary(), "damage_small", Some(&items(50)));
     let (_, gaps, log) = held_then("small-files", source, "ack: journal", |case| {

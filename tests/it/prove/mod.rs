@@ -26,7 +26,7 @@ mod kills;
 mod objects;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod observer;
-#[cfg(feature = "postgresql")]
+#[cfg(all(feature = "postgresql", feature = "prove"))]
 mod page;
 #[cfg(all(feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod past;

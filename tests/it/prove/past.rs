@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::filter::{cluster, delete, dumped, expiring, files_with, item, put};
 use crate::prove::sides::Side;
-use crate::restore::{self, rfc3339, shown, snapshots};
+use crate::restore::{rfc3339, shown, snapshots};
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{PLANTED, figure, pick};

@@ -340,6 +340,7 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     let source = PgDb::empty(pg::primary(), "unseen");
     let sink = PgDb::empty(pg::secondary(), "unseen");

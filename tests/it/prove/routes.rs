@@ -166,6 +166,7 @@ fn change(source: &Side) {
 
 /// Each head of a busy source is some milliseconds ahead of the copy when it arrives.
 #[test]
+#[ignore = "make test-long"]
 fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::own("busy", &[]), "busy", Some(&items(10)));

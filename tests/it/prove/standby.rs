@@ -230,6 +230,7 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn verify_repairs_differences_with_and_without_a_running_process() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(300)));

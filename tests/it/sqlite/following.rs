@@ -471,6 +471,7 @@ fn half_of_all_changes_arrive_within_20_ms_and_hardly_delay_the_writer() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_writer_that_never_pauses_is_followed_and_not_blocked() {
     for journal in ["delete", "wal"] {
         // The delays depend on the machine's load, so the test only requires that both sides make progress.
@@ -560,6 +561,7 @@ fn a_copy_can_itself_be_followed() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_backend_without_events_is_followed_by_difference() {
     let backend = Lite::teleport("delete");
     let options = Options { events_off: true, ..backend.options() };

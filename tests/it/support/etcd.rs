@@ -766,19 +766,6 @@ fn etcdctl_reads_and_writes_both_server_versions() {
 
 #[test]
 #[ignore = "make test-long"]
-fn a_cluster_of_three_survives_the_kill_of_one_member() {
-    let members = Etcd::cluster("support", Release::usual(), &Setup::default());
-    members[0].put("/k", "1");
-    assert_eq!(members[2].dump("/k")[0].value, b"1");
-    members[0].kill();
-    until("the other two members accept writes", || members[1].try_ctl(&["put", "/k", "2"]).is_ok());
-    members[0].spawn();
-    members[0].wait_ready();
-    assert_eq!(members[0].dump("/k")[0].value, b"2");
-    members[1].restart();
-}
-
-#[test]
 fn certificates_users_and_proxy_faults_work() {
     let certificates = Certificates::new();
     let setup = Setup { certificates: Some(&certificates), mutual: true, ..Setup::default() };

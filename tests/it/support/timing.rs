@@ -36,7 +36,7 @@ pub fn timing() -> Timing {
         settle: millis(250),
     };
     let limits = Limits {
-        // Whoever follows a dead owner sits these two out, so they cannot be long. A live owner shows itself four times
+        // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself four times
         // as often as in production, which is its margin on a busy machine.
         takeover: usual.takeover,
         owner_watch: usual.owner_watch,

@@ -355,6 +355,7 @@ fn kills_never_break_shard_order_or_lose_records() {
 /// Each shard that has ended in all lanes is forgotten at once, listed or not. New processes begin with wrong listings
 /// that still have it. That may be a gap, which is reported, but no record is ever read twice or left out.
 #[test]
+#[ignore = "make test-long"]
 fn forgotten_shards_are_never_read_again() {
     let gaps: usize = (0..400).map(|seed| killed(seed, true)).sum();
     assert!(gaps > 0, "at least one wrong listing must lead to a gap");
