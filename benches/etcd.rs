@@ -71,7 +71,7 @@ struct Servers {
 /// A program that follows a prefix.
 enum Follower {
     Mirror(Child),
-    Ours(Running, Site),
+    Ours(Running, Box<Site>),
 }
 
 impl Follower {
@@ -122,7 +122,7 @@ impl Servers {
             0 => Follower::Mirror(self.mirror(from, to)),
             _ => {
                 let site = self.site(from, to);
-                Follower::Ours(site.start("run", &[]), site)
+                Follower::Ours(site.start("run", &[]), Box::new(site))
             }
         };
         self.source.put(&format!("{from}ready"), "1");

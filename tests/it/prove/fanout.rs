@@ -10,7 +10,7 @@ use super::sides::{Side, Writer};
 use crate::support::pg;
 use crate::support::program::{Running, Site, has_passed};
 use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{assert_same, items, now_us};
+use crate::support::teleport::{items, now_us};
 use crate::support::until::PATIENCE;
 
 /// The `memory` setting of the configuration.
@@ -210,9 +210,7 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     program.kill();
     let program = site.start("run", &[]);
     until_all_caught_up(&site, 3);
-    for sink in &sinks {
-        assert_same(&source.dump(now_us()), &sink.dump(now_us()));
-    }
+    sinks.iter().for_each(|sink| source.assert_in(sink));
     assert!(program.stop(PATIENCE).success());
     figure(
         "4.2",
