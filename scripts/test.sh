@@ -24,8 +24,8 @@ scripts/needs.sh "${servers[@]}" &
 wait $!
 built=$SECONDS
 
-# A test spends about half of its time waiting for a server.
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((2 * $(nproc)))}"
+# A test spends most of its time waiting for a server.
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(nproc)))}"
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
