@@ -1,6 +1,6 @@
 # A small image of driftless that runs as `nobody` and has no shell. Build it in the root of the checkout:
 #   docker build -f packaging/Dockerfile -t registry.example.com/driftless:0.1.0 .
-FROM rust:1-bookworm AS build
+FROM rust:1.95.0-bookworm AS build
 WORKDIR /driftless
 COPY scripts/needs.sh scripts/
 RUN scripts/needs.sh build
