@@ -210,11 +210,12 @@ pub fn written_over(stream: &str) {
 }
 
 /// Reports that another process owns the stream, so that this one stands by.
-pub fn standing_by(stream: &str, owner: &str) {
+pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
     tracing::warn!(
         stream,
         owner,
-        "another process owns this stream; standing by; this process takes over if the owner is silent for ten seconds"
+        "another process owns this stream; standing by; this process takes over if the owner is silent for {} s",
+        takeover.as_secs_f64()
     );
 }
 

@@ -170,7 +170,7 @@ impl Pipeline {
                 reported = true;
                 self.refuse_name_clash(record.as_ref()).await?;
                 let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
-                report::standing_by(settings.stream.as_str(), &owner);
+                report::standing_by(settings.stream.as_str(), &owner, settings.timing.limits.takeover);
                 self.status.update(|status| {
                     status.state = State::Standby;
                     status.reason = format!("owned by {owner}");

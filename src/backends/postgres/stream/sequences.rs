@@ -151,7 +151,7 @@ pub(super) fn spawn_reader(
                 }
                 // Log this only once, even if the source is away for an hour.
                 Err(error) if !std::mem::replace(&mut failing, true) => {
-                    tracing::warn!(%error, "could not read sequences; trying again every two seconds");
+                    tracing::warn!(%error, "could not read sequences; trying again every {} s", every.as_secs_f64());
                 }
                 Err(_) => {}
             }

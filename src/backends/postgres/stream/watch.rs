@@ -193,10 +193,11 @@ async fn run(shared: Arc<Shared>) {
                 // Log this only once, even if the source is away for an hour.
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(
-                        stream,
-                        %error,
-                        "could not check the slot and the tables of the source; trying again every ten seconds"
-                    );
+                                           stream,
+                                           %error,
+                                           "could not check the slot and the tables of the source; trying again every {} s",
+                    shared.options.timing.periods.slot.as_secs_f64()
+                                       );
                 }
             }
         }
