@@ -172,7 +172,7 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     assert!(waiting.stop(PATIENCE).success());
     figure("3", "standby while staging", format!("took over {:.1} s after the owner was frozen", took.as_secs_f64()));
     // The last heartbeat was up to two and a half seconds old.
-    assert!(!full() || (took > Duration::from_secs(7) && took < Duration::from_secs(15)), "{took:?}");
+    assert!(took > Duration::from_secs(7) && (!full() || took < Duration::from_secs(15)), "{took:?}");
 }
 
 #[test]
