@@ -1,4 +1,4 @@
-# The commands for daily work. Each works in a fresh clone on Debian 12, if Rust is installed.
+# The commands for daily work. These four work in a fresh clone on Debian 12, if Rust is installed.
 #
 #   make demo           a live replica with a writer, a kill -9, a resume and a verify; under a minute after the build
 #   make test           the gate: tests against real servers, which it installs if they are missing

@@ -30,7 +30,7 @@ else
   # An older Go can fetch the same toolchain as an ordinary module, from wherever it fetches modules.
   echo "fetching Go $wanted for the tests' $name server, for this build only (70 MB)"
   module=golang.org/toolchain@v0.0.1-go$wanted.$(go env GOOS)-$(go env GOARCH)
-  GOPATH=$work/path go mod download -json "$module" >"$work/toolchain"
+  GOPATH=$work/path go mod download -json "$module" >"$work/toolchain" || { cat "$work/toolchain" >&2; exit 1; }
   GOROOT=$(sed -n 's/.*"Dir": "\(.*\)".*/\1/p' "$work/toolchain")
   chmod -R u+w "$GOROOT"
   chmod +x "$GOROOT"/bin/* "$GOROOT"/pkg/tool/*/*

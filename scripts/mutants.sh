@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Breaks rules on purpose, one at a time, and expects a test of the gate to fail each time. Arguments choose rules by name.
 # A rule is a patch in tests/mutants. Its line "Test:" has the arguments of `cargo test` for the test that must fail.
-set -uo pipefail
+set -euo pipefail
 cd "$(dirname "$0")/.."
 
 patches=()
@@ -9,7 +9,7 @@ for name; do patches+=("$PWD/tests/mutants/$name.patch"); done
 [ "$#" -gt 0 ] || patches=("$PWD"/tests/mutants/*.patch)
 
 # Work on a copy of the tree and of its build, so that no other command ever meets a broken rule.
-cargo test --locked --workspace --no-run || exit
+cargo test --locked --workspace --no-run
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 work=$target/mutants
 rm -rf "$work"
@@ -36,7 +36,7 @@ failed() {
 # A test that is red anyway proves nothing, and neither does one that the gate leaves out.
 declare -A green
 for patch in "${patches[@]}"; do
-  name=$(basename "$patch" .patch) test=$(grep '^Test: ' "$patch") || exit
+  name=$(basename "$patch" .patch) test=$(grep '^Test: ' "$patch")
   [ -z "${green[$test]:-}" ] || continue
   log=$work/log/$name.unbroken.log
   run "$patch" "$log" && grep -q '^test result: ok. [1-9]' "$log" || { failed "$name" "its test does not pass unbroken" "$log"; exit 1; }
@@ -51,6 +51,8 @@ for patch in "${patches[@]}"; do
     failed "$name" "it did not build" "$log"
   elif run "$patch" "$log"; then
     failed "$name" "it survived" "$log"
+  elif ! grep -q '^test result: FAILED' "$log"; then
+    failed "$name" "its test did not finish" "$log"
   else
     echo "MUTANT $name caught: $(grep -m1 -oE 'DRIFTLESS_SEED=.*|^test .* FAILED' "$log")" | cut -c1-160
   fi

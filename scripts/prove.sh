@@ -9,6 +9,7 @@ logs="${CARGO_TARGET_DIR:-$PWD/target}/prove"
 mkdir -p "$logs"
 wanted=("$@")
 failed=0
+known=()
 
 # prove NUMBER NAME COMMAND…: runs the command. Its figures are the lines of output that begin with PROVE.
 prove() {
@@ -17,6 +18,7 @@ prove() {
   if [ "${#wanted[@]}" -gt 0 ] && [[ " ${wanted[*]} " != *" $number "* ]]; then
     return
   fi
+  known+=("$number")
   "$@" 2>&1 | tee "$log" | grep --line-buffered '^PROVE '
   local status=${PIPESTATUS[0]}
   # Cargo also succeeds if no test has the wanted name.
@@ -83,4 +85,7 @@ prove 10.1 kafka-chaos tests prove::kafka::chaos
 prove 10.2 kafka-connect kafka_connect
 prove 10.3 kafka-rates tests prove::kafka::rates
 prove 10.4 kafka-partitions tests kafka::faults::more_partitions
+for number in "${wanted[@]}"; do
+  [[ " ${known[*]} " == *" $number "* ]] || { echo "there is no proof $number: scripts/prove.sh lists them" >&2; failed=1; }
+done
 exit "$failed"
