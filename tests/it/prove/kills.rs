@@ -187,16 +187,15 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
 }
 
 impl Case {
-    /// Starts the program, and waits until it follows the source with a consistent copy.
+    /// Starts the program, and waits until its copy is consistent.
     fn start(&self) -> Running {
         let from = self.site.log().len();
         let program = self.site.start("run", &[]);
         // Without a process that answers, the status would tell what the destination has recorded.
         self.site
             .wait("the program has claimed", patience(), || self.site.log()[from..].contains("claimed the pipeline"));
-        self.site.until("the copy is consistent", patience(), |status| {
-            status["consistent"] == true && status["state"] == "following"
-        });
+        // To wait for `following` would be a claim about speed: on a busy machine, a writer outruns DynamoDB Local.
+        self.site.until("the copy is consistent", patience(), |status| status["consistent"] == true);
         program
     }
 

@@ -154,11 +154,11 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let stop = Arc::new(AtomicBool::new(false));
-    let (told, name) = (Arc::clone(&stop), sink.name.clone());
+    let (told, copy, name) = (Arc::clone(&stop), sink.server, sink.name.clone());
     let observer = std::thread::spawn(move || {
         let (mut looks, mut counts) = (0u64, std::collections::BTreeSet::new());
         while !told.load(Ordering::Relaxed) {
-            counts.insert(pg::secondary().psql(&name, "select count(*) from big"));
+            counts.insert(copy.psql(&name, "select count(*) from big"));
             looks += 1;
             std::thread::sleep(Duration::from_millis(20));
         }
