@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use rdkafka::Message as _;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use super::client::{self, Connection, Context};
 use super::format::Format;
@@ -83,7 +83,26 @@ impl Cluster {
 
     /// Returns the first offset of a partition, and the offset before which all transactions have ended.
     pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
-        self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, self.connection.timing.limits.broker))
+        let limit = self.connection.timing.limits.broker;
+        let (first, end) = self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, limit))?;
+        if first < end {
+            return Ok((first, end));
+        }
+        // librdkafka sends one request for each offset. If only the earlier one fails, as it may while a broker starts,
+        // `rd_kafka_query_watermark_offsets` drops the error and reports an empty partition. So ask for each alone.
+        let alone = |which| {
+            self.ask(topic, |probe| {
+                let mut list = TopicPartitionList::new();
+                list.add_partition_offset(topic, partition, which)?;
+                let list = probe.offsets_for_times(list, limit)?;
+                match list.find_partition(topic, partition).map(|found| found.error().map(|()| found.offset())) {
+                    Some(Ok(Offset::Offset(offset))) => Ok(offset),
+                    Some(Err(error)) => Err(error),
+                    Some(Ok(_)) | None => Err(KafkaError::MetadataFetch(Code::OffsetNotAvailable)),
+                }
+            })
+        };
+        Ok((alone(Offset::Beginning)?, alone(Offset::End)?))
     }
 }
 
@@ -249,5 +268,39 @@ impl Topic {
         // A transaction's changes may become visible shortly before its state.
         let missing = || Error::transient("the topic does not have the table's definition yet");
         metadata.tables.get(&id).cloned().ok_or_else(missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::mocking::MockCluster;
+    use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+    use rdkafka::types::RDKafkaApiKey::ListOffsets;
+    use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION as NOT_LEADER;
+
+    use super::*;
+
+    /// A broker that has just started refuses one request, and answers the next. Only a mock does so on demand.
+    #[test]
+    fn half_an_answer_is_not_taken_for_an_empty_partition() {
+        let broker = MockCluster::new(1).unwrap();
+        broker.create_topic("topic", 1, 1).unwrap();
+        let mut timing = Timing::default();
+        timing.limits.broker = Duration::from_secs(60);
+        let connection = Connection { brokers: broker.bootstrap_servers(), properties: Vec::new(), timing };
+        let probe = OnceLock::from((String::new(), connection.client(&[], Context::new(())).unwrap()));
+        let producer: BaseProducer = connection.client(&[], rdkafka::producer::DefaultProducerContext).unwrap();
+        let cluster = Cluster { connection, probe };
+        assert_eq!(cluster.offsets("topic", 0).unwrap(), (0, 0));
+        producer.send(BaseRecord::to("topic").key("key").payload("value")).unwrap();
+        producer.flush(timing.limits.broker).unwrap();
+        // The fault needs both answers to arrive before the caller wakes up.
+        for _ in 0..50 {
+            broker.request_errors(ListOffsets, &[NOT_LEADER]);
+            match cluster.offsets("topic", 0) {
+                Ok(offsets) => assert_eq!(offsets, (0, 1)),
+                Err(error) => assert_eq!(error.fault(), Fault::Transient),
+            }
+        }
     }
 }
