@@ -194,11 +194,11 @@ impl Pipeline {
         refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
     }
 
-    /// Makes a `Fenced` error transient if this process never owned the stream. In that case another standby has won
-    /// the race to claim the stream, and this process stays a standby.
+    /// Makes a `Fenced` error transient if this process never owned the stream. In that case another process has won
+    /// the race to claim the stream. A standby then stays a standby, and a takeover tries again.
     fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
-        if error.fault() != Fault::Fenced || owned || self.settings.takeover {
+        if error.fault() != Fault::Fenced || owned {
             return error;
         }
         Error::transient("cannot take over the stream: another process claimed it first").because(error)

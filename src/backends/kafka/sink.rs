@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
-use super::admin::{self, Admin, TopicConfig};
+use super::admin::{self, Admin};
 use super::index::Index;
 use super::lock;
 use super::state::{self, LogPosition, State, Stream, TableId};
-use super::topic::Topic;
+use super::topic::{Metadata, Topic};
 use super::writer::{KafkaWriter, Transactions};
 use crate::convert::columns::Columns;
 use crate::error::{Error, Result};
+use crate::failpoint;
 use crate::ledger::{self, Takeover};
 use crate::model::{
     Backend, Claim, Finding, LaneRecord, Layout, Micros, Position, StreamId, StreamMark, StreamRecord, Table,
@@ -75,8 +76,8 @@ impl KafkaSink {
         self.topic.run(move |_| work(&sink, runtime))
     }
 
-    /// Checks that `claim` may take the topic, but fences no producer. Returns the settings of the topic, if it exists.
-    fn admit(&self, admin: &Admin<'_>, claim: &Claim) -> Result<Option<TopicConfig>> {
+    /// Checks that `claim` may take the topic, but fences no producer. Returns what it has checked.
+    fn admit(&self, claim: &Claim) -> Result<Metadata> {
         let metadata = self.topic.read()?;
         if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
@@ -97,17 +98,23 @@ impl KafkaSink {
         let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
         let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
         Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
-        admin.check(metadata.state.as_deref())
+        Ok(metadata)
     }
 
     fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
         let admin = Admin::new(&self.topic, runtime)?;
-        self.admit(&admin, claim)?;
+        let admitted = self.admit(claim)?;
+        admin.check(admitted.state.as_deref())?;
         let found = admin.create()?;
+        failpoint::reach("kafka-claim-admitted");
         let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
         let before = state.record(&claim.stream)?;
+        let previous = admitted.record(&claim.stream)?.map(|record| record.owner);
+        if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
+            return Err(Error::fenced(format!("cannot {claim}: another process has claimed it")));
+        }
         let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
         lane.epoch += 1;
         if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
@@ -215,7 +222,7 @@ impl Sink for KafkaSink {
         let claim = claim.clone();
         self.run(move |sink, runtime| {
             let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
-            if let Some(found) = sink.admit(&admin, &claim)? {
+            if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
                 return Ok(admin::unused_partitions(topic, found.partitions).into_iter().collect());
             }
             let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());

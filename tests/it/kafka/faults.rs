@@ -236,13 +236,45 @@ fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
     chain.until_equal();
     assert!(first.is_running() && capture.is_running(), "{}", chain.applier.log());
 
-    let config = std::fs::read_to_string(chain.capture.config()).unwrap();
-    let rival = Site::new("rival", config.split("state_dir").next().unwrap());
-    let _rival = rival.start("run", &["--takeover"]);
+    let rival = rival_of(&chain.capture);
+    let mut taking = rival.start("run", &["--takeover"]);
+    chain.capture.wait("the capture ends", PATIENCE, || {
+        assert!(taking.is_running(), "{}", rival.log());
+        !capture.is_running()
+    });
     assert_eq!(capture.ended(PATIENCE).code(), Some(3), "{}", chain.capture.log());
     chain.change(2);
     rival.until_caught_up(PATIENCE);
     until_applied(&other);
+    assert_same(&chain.source.dump(now_us()), &chain.sink.dump(now_us()));
+}
+
+/// The same pipeline on another machine.
+fn rival_of(capture: &Site) -> Site {
+    let config = std::fs::read_to_string(capture.config()).unwrap();
+    Site::new("rival", config.split("state_dir").next().unwrap())
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_capture_that_was_about_to_claim_again_does_not_undo_a_takeover() {
+    let chain = Chain::new("undone");
+    let (capture, _applier) = chain.start();
+    capture.kill();
+    let late = chain.capture.start_until("kafka-claim-admitted", 1);
+    let rival = rival_of(&chain.capture);
+    let mut taken = rival.start("run", &["--takeover"]);
+    rival.wait("the rival owns the topic", PATIENCE, || rival.log().contains("claimed the pipeline"));
+    late.thaw();
+    // The late process has fenced the rival's producer, so the rival must claim once more.
+    rival.wait("the rival claims again", PATIENCE, || {
+        assert!(taken.is_running(), "{}", rival.log());
+        rival.log().matches("claimed the pipeline").count() > 1
+    });
+    chain.capture.wait("the late process stands by", PATIENCE, || chain.capture.status()["state"] == "standby");
+    chain.change(1);
+    rival.until_caught_up(PATIENCE);
+    until_applied(&chain.applier);
     assert_same(&chain.source.dump(now_us()), &chain.sink.dump(now_us()));
 }
 
