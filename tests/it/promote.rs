@@ -2,7 +2,6 @@
 //! one would write.
 
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -377,14 +376,13 @@ fn lost_source(name: &str) -> (tempfile::TempDir, Site) {
     (folder, site)
 }
 
-/// Promotes a copy in each of several rounds, after `disturb`, which gets the round's number and the time that an
-/// undisturbed promotion takes. Every round must end like the undisturbed one.
-fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: u32, disturb: impl Fn(&Site, u32, Duration)) {
+/// Promotes a copy in each of several rounds, after `disturb`, which gets the round's number. Every round must end
+/// like an undisturbed one.
+fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: usize, disturb: impl Fn(&Site, usize)) {
     let (state, sink) = (site.folder().join("state"), folder.path().join("dst"));
     let (old_state, old_sink) = (folder.path().join("old-state"), folder.path().join("old-dst"));
     copy(&state, &old_state);
     copy(&sink, &old_sink);
-    let mut took = Duration::ZERO;
     let mut expected = None;
     for round in 0..=rounds {
         for (old, new) in [(&old_state, &state), (&old_sink, &sink)] {
@@ -392,13 +390,9 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: u32, dis
             copy(old, new);
         }
         if round > 0 {
-            disturb(&site, round, took);
+            disturb(&site, round);
         }
-        let begun = std::time::Instant::now();
         let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
-        if round == 0 {
-            took = begun.elapsed();
-        }
         assert_eq!(done["promoted"], true, "round {round}");
         assert_eq!(site.run("gate", &[]).code, Some(0));
         let db = SqliteDb::at(&sink);
@@ -410,11 +404,10 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: u32, dis
 #[test]
 #[ignore = "make test-long"]
 fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
-    for (copy, rounds) in [(lost_source("promote-killed"), 12), (copied("promote-killed-source"), 6)] {
-        promote_disturbed(copy, rounds, |site, round, took| {
-            let promoting = site.start("promote", &["--source-lost"]);
-            std::thread::sleep(took * round / rounds);
-            promoting.kill();
+    const STEPS: [&str; 4] = ["promote-confirmed", "promote-fenced", "promote-marked", "promote-releasing"];
+    for copy in [lost_source("promote-killed"), copied("promote-killed-source")] {
+        promote_disturbed(copy, STEPS.len(), |site, round| {
+            site.spawn_until(site.command("promote", &["--source-lost"]), STEPS[round - 1], 1).kill();
         });
     }
 }
@@ -449,9 +442,20 @@ fn a_process_that_waits_for_its_lost_source_is_stopped() {
 
 #[test]
 fn two_operators_promote_at_once() {
-    promote_disturbed(lost_source("promote-twice"), 3, |site, _, _| {
+    promote_disturbed(lost_source("promote-twice"), 3, |site, _| {
         let both = [(); 2].map(|()| site.start("promote", &["--source-lost"]));
         let codes = both.map(|one| one.ended(PATIENCE).code());
         assert!(codes.contains(&Some(0)), "{codes:?}");
     });
+}
+
+#[test]
+fn the_slower_of_two_operators_keeps_the_first_receipt() {
+    let (_folder, site) = lost_source("promote-slower");
+    let slower = site.spawn_until(site.command("promote", &["--source-lost"]), "promote-confirmed", 1);
+    site.done("promote", &["--source-lost"]);
+    let first = site.done("promote", &["--dry-run"]);
+    slower.thaw();
+    assert_eq!(slower.ended(PATIENCE).code(), Some(0), "{}", site.log());
+    assert_eq!(site.done("promote", &["--dry-run"]), first);
 }

@@ -63,7 +63,7 @@ fn may_name(module: &[String]) -> Option<Vec<String>> {
         "commands" => [
             CONTRACTS,
             &["commands", "engine", "filter", "backends::endpoint", "backends::converters", "journal", "config"],
-            &["audit", "objects", "telemetry", "yaml"],
+            &["audit", "failpoint", "objects", "telemetry", "yaml"],
         ]
         .concat(),
         "cli" => return None,

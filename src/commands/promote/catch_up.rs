@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::commands::control::{self, Request};
 use crate::commands::local::Local;
 use crate::commands::owner::{self, Ownership};
-use crate::commands::promote::{Receipt, Source};
+use crate::commands::promote::{Receipt, Source, mark};
 use crate::commands::route::Route;
 use crate::commands::run::Pipelines;
 use crate::commands::{shared, status, verify};
@@ -114,9 +114,11 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
                     .unwrap_or_default(),
             ),
         });
-        let record = status::inspect(&Route::open(config, pipeline)?).await?;
-        let frontier = record.map(|record| record.frontier()).unwrap_or_default();
-        has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end));
+        let route = Route::open(config, pipeline)?;
+        let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
+        // Another `promote` marks the copy before it removes the record, so read them in the opposite order.
+        has_everything &= matches!(goals.last(), Some(Goal::Journal(end)) if frontier.covers_open_partitions(end))
+            || mark::read(&route).await?.is_some();
     }
     if has_everything {
         return Ok(false);

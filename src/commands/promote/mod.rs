@@ -27,9 +27,10 @@ use crate::commands::{owner, status, wall_clock};
 use crate::config::{Config, Pipeline};
 use crate::engine::flow::live_cluster::time;
 use crate::error::{Error, Result};
+use crate::failpoint;
 use crate::filter::classes::Class;
 use crate::filter::rules::Rules;
-use crate::model::{Layout, Micros, StreamRecord};
+use crate::model::{Layout, Micros, Promotion, StreamRecord};
 use crate::objects::layout::Layout as ObjectLayout;
 
 mod catch_up;
@@ -104,6 +105,15 @@ pub struct Receipt {
     pub with: Vec<String>,
 }
 
+impl Receipt {
+    /// Returns the receipt of the promotion that wrote `mark`, with the name and the settings of `self`.
+    fn promoted_earlier(self, mark: &Promotion) -> Self {
+        let known: Self = serde_json::from_str(&mark.receipt).unwrap_or_default();
+        let Self { pipeline, storage, chart_values, with, .. } = self;
+        Self { pipeline, promoted: true, promoted_at: Some(time(mark.at)), storage, chart_values, with, ..known }
+    }
+}
+
 /// The objects in a copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Objects {
@@ -122,10 +132,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     let route = Route::open(config, pipeline)?;
     let mut receipt = new_receipt(config, pipeline);
     if let Some(mark) = mark::read(&route).await? {
-        let known: Receipt = serde_json::from_str(&mark.receipt).unwrap_or_default();
-        let promoted_at = Some(time(mark.at));
-        let Receipt { pipeline, storage, chart_values, with, .. } = receipt;
-        return Ok(Receipt { pipeline, promoted: true, promoted_at, storage, chart_values, with, ..known });
+        return Ok(receipt.promoted_earlier(&mark));
     }
     let (view, head, contents) =
         tokio::join!(status::of_pipeline(config, pipeline), status::head(&route), contents(&route));
@@ -273,6 +280,7 @@ pub async fn promote(
     }
     let config = Arc::new(config);
     let all = async {
+        failpoint::reach("promote-confirmed");
         stop_others(&config).await?;
         let has_run = catch_up(&config, &mut open).await?;
         seal(&config, open, has_run, begun, done).await

@@ -11,6 +11,7 @@ use crate::commands::view::was_consistent;
 use crate::commands::{status, unchosen_readers};
 use crate::config::{Config, Pipeline};
 use crate::error::{Error, Fault, Result};
+use crate::failpoint;
 use crate::model::{Level, Owner, StreamRecord};
 
 /// Pause between two attempts to claim the lanes.
@@ -42,19 +43,26 @@ pub async fn seal(
     for (pipeline, receipt) in config.pipelines.iter().zip(receipts) {
         let route = Route::open(config, pipeline)?;
         let ownership = own(&route.local, &route.timing.limits).await?;
+        // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
+        let receipt = match mark::read(&route).await? {
+            Some(mark) => receipt.promoted_earlier(&mark),
+            None => receipt,
+        };
         all.push(LockedCopy { pipeline, route, ownership, receipt });
     }
-    for held in &mut all {
+    for held in all.iter_mut().filter(|held| !held.receipt.promoted) {
         held.check(has_run).await?;
+        failpoint::reach("promote-fenced");
     }
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
-    for LockedCopy { route, ownership, receipt, .. } in &mut all {
+    for LockedCopy { route, ownership, receipt, .. } in all.iter_mut().filter(|held| !held.receipt.promoted) {
         receipt.promoted = true;
         receipt.seconds += begun.elapsed().as_secs_f64();
         let marked = Receipt { with: with.clone(), ..receipt.clone() };
         let written = serde_json::to_string(&marked).map_err(|_| Error::bug("cannot write the receipt"))?;
         let warning = mark::set_live(route, ownership.owner(), written, receipt.source == Source::Answers).await?;
         receipt.warnings.extend(warning);
+        failpoint::reach("promote-marked");
     }
     for LockedCopy { pipeline, route, ownership, receipt } in &mut all {
         // Remove the record last: as long as it exists, the next `promote` repeats these steps.
@@ -92,6 +100,7 @@ impl LockedCopy<'_> {
 /// time. If the destination was promoted, the other process finds the promotion mark and writes no data.
 pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
     while let Some(record) = fence(route, owner).await? {
+        failpoint::reach("promote-releasing");
         match sink_of(&route.sink)?.forget(&route.stream, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}
             forgotten => return forgotten,
