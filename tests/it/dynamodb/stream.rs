@@ -2,7 +2,6 @@
 //! pipelines form a chain. `prove::dynamodb::seeds` has the shards that end and split.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde_json::json;
 
@@ -11,8 +10,7 @@ use crate::support::program::Site;
 use crate::support::scale::full;
 use crate::support::simulated::{Simulated, TABLE};
 use crate::support::teleport::{SqliteDb, items, now_us};
-
-const LONG: Duration = Duration::from_secs(120);
+use crate::support::until::PATIENCE;
 
 fn site(name: &str, src: &str, dst: &str) -> Site {
     Site::new(&format!("dynamodb-stream-{name}"), &format!("src: {src}\ndst: {dst}\nparallel: 4\n"))
@@ -55,18 +53,18 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     let yaml = format!("src: {}\ndst: {}\nmemory: 16MiB\n", source.source("2s"), sink.yaml());
     let site = Site::new("dynamodb-stream-healed", &yaml);
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     running.kill();
     source.delete("/nodes/7");
     source.put("/nodes/700", b"1", None);
     source.service.advance(25 * 3600);
     let begun = std::time::Instant::now();
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     let seconds = begun.elapsed().as_secs();
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
-    running.stop(LONG);
+    running.stop(PATIENCE);
     crate::support::scale::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
     assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
@@ -81,7 +79,7 @@ fn spiceai_10754_an_outdated_checkpoint_causes_only_one_gap() {
     let site = site("too-old", &source.source("100ms"), &sink.yaml());
     for gaps in [0, 1, 0] {
         let running = site.start("run", &[]);
-        site.until_caught_up(LONG);
+        site.until_caught_up(PATIENCE);
         assert_equal(&source, &sink);
         assert_eq!(site.status()["gaps"], gaps);
         running.kill();
@@ -109,12 +107,12 @@ fn manage_stream_enables_a_missing_stream() {
     let site = Site::new("dynamodb-stream-managed", &format!("{yaml}manage: {{ stream: true }}\n"));
     assert!(site.run("check", &[]).stdout.contains("`run` turns on a stream"));
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     source.put("/b", b"1", None);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 0);
-    running.stop(LONG);
+    running.stop(PATIENCE);
     assert_eq!(
         source.world()["streams"].as_array().unwrap().iter().filter(|stream| stream["ended"].is_null()).count(),
         1
@@ -134,22 +132,22 @@ fn changes_pass_through_two_chained_pipelines() {
     let (middle, folder) = (DynamoDb::absent("middle"), tempfile::tempdir().unwrap());
     let site = site("local", &settled(&source.yaml()), &middle.yaml());
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     assert_eq!(source.dump(now_us()), middle.dump(now_us()));
     // The destination table has its own stream, which a second pipeline follows.
     let sink = SqliteDb::at(folder.path().join("dst"));
     let second = self::site("local-second", &settled(&middle.yaml()), &sink.yaml());
     let follows = second.start("run", &[]);
-    second.until_caught_up(LONG);
+    second.until_caught_up(PATIENCE);
     for n in 0..150 {
         source.put(&format!("/apps/foo-{}", n % 40), n.to_string().as_bytes());
         if n % 9 == 0 {
             source.delete(&format!("/apps/foo-{}", n % 40));
         }
     }
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     assert_eq!(source.dump(now_us()), middle.dump(now_us()));
-    second.until_caught_up(LONG);
+    second.until_caught_up(PATIENCE);
     assert_eq!(middle.dump(now_us()), boto::lines(&sink.dump(now_us())));
     let verified = second.done("verify", &[]);
     assert_eq!((verified["equal"].as_bool(), verified["live"].as_bool()), (Some(true), Some(true)), "{verified}");
@@ -157,11 +155,11 @@ fn changes_pass_through_two_chained_pipelines() {
     running.kill();
     source.put("/apps/after", b"1");
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     assert_eq!(source.dump(now_us()), middle.dump(now_us()));
     assert_eq!(site.status()["gaps"], 0);
-    running.stop(LONG);
-    follows.stop(LONG);
+    running.stop(PATIENCE);
+    follows.stop(PATIENCE);
 }
 
 #[test]
@@ -210,10 +208,10 @@ fn raw_tables_are_followed_and_repaired_without_global_table_attributes() {
     let site = site("maps", &settled(&raw(&from)), &raw(&to));
     put(&from, "copied", "eu-west-1");
     let running = site.start("run", &[]);
-    site.until_caught_up(LONG);
+    site.until_caught_up(PATIENCE);
     put(&from, "followed", "eu-west-1");
-    site.until_caught_up(LONG);
-    assert!(running.stop(LONG).success());
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
     let items = server().items(&to);
     assert_eq!(items.len(), 2);
     for item in &items {
@@ -225,7 +223,7 @@ fn raw_tables_are_followed_and_repaired_without_global_table_attributes() {
     server().call("delete_item", &json!({"TableName": to, "Key": {"id": {"S": "followed"}}}));
     put(&to, "extra", "us-east-1");
     let repair = site.start("verify", &["--repair"]);
-    assert!(repair.ended(LONG).success(), "{}", site.log());
+    assert!(repair.ended(PATIENCE).success(), "{}", site.log());
     let mut left: Vec<_> = server().items(&to).iter().map(|item| item["id"]["S"].to_string()).collect();
     left.sort();
     assert_eq!(left, ["\"copied\"", "\"followed\""]);

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::support::scale::{figure, full};
 use crate::support::simulated::{Simulated, TABLE};
+use crate::support::until::PATIENCE;
 
-const LONG: Duration = Duration::from_secs(120);
 const HOUR: u64 = 3600;
 
 fn options(source: &Simulated) -> Options {
@@ -62,7 +62,8 @@ impl Reading {
     async fn open(source: DynamoSource, ledger: Checkpoint) -> Result<Self, driftless::error::Error> {
         let pool = Pool::for_memory(64 << 20);
         // While the clock stands still, a reader that misses records would wait for them forever.
-        let tail = tokio::time::timeout(LONG, source.tail(&ledger, &pool)).await.expect("the stream opens in time")?;
+        let tail =
+            tokio::time::timeout(PATIENCE, source.tail(&ledger, &pool)).await.expect("the stream opens in time")?;
         Ok(Self { source, tail, ledger, got: BTreeMap::new(), order: Vec::new() })
     }
 
@@ -79,7 +80,7 @@ impl Reading {
     }
 
     async fn step(&mut self) -> Result<(), driftless::error::Error> {
-        let batch = tokio::time::timeout(LONG, self.tail.next()).await.expect("a batch arrives in time")?;
+        let batch = tokio::time::timeout(PATIENCE, self.tail.next()).await.expect("a batch arrives in time")?;
         for row in batch.rows() {
             let value = (row.op == Op::Put).then(|| {
                 let item = driftless::backends::dynamodb::item::to_item(row.body).unwrap();
@@ -363,7 +364,7 @@ async fn kcl_164_a_closed_shard_without_listed_children_is_checked_again() {
     let before = calls(&source, "DescribeStream");
     let begun = std::time::Instant::now();
     while calls(&source, "DescribeStream") < before + 4 {
-        assert!(begun.elapsed() < LONG, "the reader must look for child shards");
+        assert!(begun.elapsed() < PATIENCE, "the reader must look for child shards");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     source.service.advance(600);
@@ -408,7 +409,7 @@ async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() 
     reading.head().await;
     let begun = std::time::Instant::now();
     while calls(&source, "DescribeStream") < before {
-        assert!(begun.elapsed() < LONG, "the reader must list the shards again");
+        assert!(begun.elapsed() < PATIENCE, "the reader must list the shards again");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for _ in 0..3 {
@@ -654,7 +655,7 @@ async fn a_refused_third_reader_backs_off_and_catches_up_later() {
     let refused = || source.world()["calls"]["GetRecords"]["refused"].as_u64().unwrap();
     let (begun, before) = (std::time::Instant::now(), refused());
     while refused() < before + 3 {
-        assert!(begun.elapsed() < LONG, "the reader must try again");
+        assert!(begun.elapsed() < PATIENCE, "the reader must try again");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Without backing off, the reader would pause for a millisecond.

@@ -14,13 +14,7 @@ use crate::support::pg;
 use crate::support::program::{Running, Site};
 use crate::support::scale::{figure, pick};
 use crate::support::teleport::{Item, items};
-use crate::support::until::until;
-
-/// Beside other tests, DynamoDB Local accepts only some hundreds of items a second, and a full run has a
-/// hundred thousand.
-fn patience() -> Duration {
-    Duration::from_secs(pick(120, 900))
-}
+use crate::support::until::{PATIENCE, until};
 
 /// How often the program is killed in each phase.
 #[derive(Clone, Copy, Debug)]
@@ -159,7 +153,7 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
     let mut case = Case { site, source: source.clone(), sink: sink.clone(), dice: 7 };
     let writer = Writer::start(source, Duration::from_millis(80));
     case.snapshot_kills(kills.snapshot);
-    assert!(case.start().stop(patience()).success(), "{}", case.site.log());
+    assert!(case.start().stop(PATIENCE).success(), "{}", case.site.log());
     let observer = Observer::start(sink);
     case.tail_kills(kills.tail);
     (0..kills.commit_in_flight).for_each(|_| case.kill_in_commit());
@@ -169,13 +163,13 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
     // A resync repairs page by page, so transactions may be visible in part until the copy is consistent again.
     let healing = gap..if kills.healing > 0 { observer.position() } else { gap };
     writer.finish();
-    case.site.until_caught_up(patience());
+    case.site.until_caught_up(PATIENCE);
     let seen = observer.finish();
     source.assert_in(sink);
     let verdict = case.site.done("verify", &[]);
     assert_eq!(verdict["equal"], true, "{verdict}");
     then(&case.site);
-    assert!(program.stop(patience()).success());
+    assert!(program.stop(PATIENCE).success());
     assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back\n{}", case.site.log());
     // All that SQLite has logged during a kill is one transaction, which may be more than the destination takes at once.
     let is_split = matches!(source, Side::Sqlite(_)) && case.site.log().contains("writing it in parts");
@@ -193,9 +187,9 @@ impl Case {
         let program = self.site.start("run", &[]);
         // Without a process that answers, the status would tell what the destination has recorded.
         self.site
-            .wait("the program has claimed", patience(), || self.site.log()[from..].contains("claimed the pipeline"));
+            .wait("the program has claimed", PATIENCE, || self.site.log()[from..].contains("claimed the pipeline"));
         // To wait for `following` would be a claim about speed: on a busy machine, a writer outruns DynamoDB Local.
-        self.site.until("the copy is consistent", patience(), |status| status["consistent"] == true);
+        self.site.until("the copy is consistent", PATIENCE, |status| status["consistent"] == true);
         program
     }
 
@@ -243,7 +237,7 @@ impl Case {
                 input.write_all(b"begin; select number from driftless.lane for update;\n").unwrap();
                 let sql = "select count(*) from pg_stat_activity where datname = current_database()
                            and application_name like 'driftless%' and wait_event_type = 'Lock'";
-                self.site.wait("a commit waits for the lock", patience(), || db.run(sql) != "0");
+                self.site.wait("a commit waits for the lock", PATIENCE, || db.run(sql) != "0");
                 program.kill();
                 drop(input);
                 assert!(client.wait().unwrap().success());
@@ -252,7 +246,7 @@ impl Case {
             _ => {
                 let (program, proxy) = (self.start(), self.sink.way());
                 proxy.silent_at("/hot/");
-                self.site.wait("the proxy holds a commit back", patience(), || proxy.is_silent());
+                self.site.wait("the proxy holds a commit back", PATIENCE, || proxy.is_silent());
                 program.kill();
                 // The commit arrives now, when no process waits for it any more.
                 proxy.set(Weather::Fair);

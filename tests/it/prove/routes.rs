@@ -54,10 +54,8 @@ fn routes_postgresql_to_postgresql() {
 /// of the same name.
 #[cfg(feature = "etcd")]
 fn etcd_sinks(hint: &str) -> [Side; 2] {
-    use crate::support::etcd::{Etcd, Release, Setup};
-    let start = |name: &str| -> &'static Etcd {
-        Box::leak(Box::new(Etcd::start(&format!("routes-{hint}-{name}"), Release::New, &Setup::default())))
-    };
+    use crate::support::etcd::{self, Release};
+    let start = |name: &str| etcd::own(&format!("routes-{hint}-{name}"), Release::New, &[]);
     ["clone", "run"].map(|name| Side::etcd(start(name), hint))
 }
 

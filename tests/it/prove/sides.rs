@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 #[cfg(feature = "etcd")]
-use crate::support::etcd::{Etcd, Proxy, Release, Setup};
+use crate::support::etcd::{self, Etcd, Proxy, Release};
 #[cfg(feature = "etcd")]
 use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
 use crate::support::pg::Pg;
@@ -72,7 +72,7 @@ impl Side {
     /// The same on a server of its own, where no other test compacts, or suffers from a compaction.
     #[cfg(feature = "etcd")]
     pub fn own_etcd(hint: &str, release: Release, items: &[Item]) -> Self {
-        let server = Box::leak(Box::new(Etcd::start(hint, release, &Setup::default())));
+        let server = etcd::own(hint, release, &[]);
         if items.is_empty() { Self::etcd(server, hint) } else { Self::etcd_with(server, hint, items) }
     }
 

@@ -46,15 +46,6 @@ struct Caller {
     from: BufReader<ChildStdout>,
 }
 
-/// A simulator that ends with the thread of its test.
-struct OfThread(&'static Dynamo);
-
-impl Drop for OfThread {
-    fn drop(&mut self) {
-        self.0.service.end();
-    }
-}
-
 /// Whether [`server`] and [`own`] are DynamoDB Local.
 pub fn is_local() -> bool {
     super::scale::long() && !is_off()
@@ -64,8 +55,12 @@ pub fn is_local() -> bool {
 /// too long to start for that, so all tests share one.
 pub fn server() -> &'static Dynamo {
     static LOCAL: OnceLock<&Dynamo> = OnceLock::new();
-    thread_local!(static SIMULATOR: OfThread = OfThread(own()));
-    if is_local() { LOCAL.get_or_init(fresh) } else { SIMULATOR.with(|simulator| simulator.0) }
+    thread_local!(static SIMULATOR: &'static Dynamo = {
+        let simulator = own();
+        super::gone::with_this_thread(|| simulator.service.end());
+        simulator
+    });
+    if is_local() { LOCAL.get_or_init(fresh) } else { SIMULATOR.with(|simulator| *simulator) }
 }
 
 /// Starts another server without tables. The caller ends it.

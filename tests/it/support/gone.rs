@@ -17,6 +17,7 @@ pub fn with_this_process(folder: &Path) {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     std::mem::forget(child.stdin.take());
 }
+
 /// Calls `end` when this thread ends. Each test runs on a thread of its own, so that is the end of the test.
 pub fn with_this_thread(end: impl FnOnce() + 'static) {
     struct Ends(Vec<Box<dyn FnOnce()>>);

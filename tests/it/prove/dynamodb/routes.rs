@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::super::kills::{Histogram, killed};
 use super::super::sides::Side;
 use crate::support::boto::{Dynamo, own};
-use crate::support::etcd::{Etcd, Release, Setup};
+use crate::support::etcd::{self, Release};
 use crate::support::pg;
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
@@ -41,7 +41,7 @@ fn dynamodb_to_postgresql_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_etcd_and_back() {
     // A separate cluster, so that its compactions do not affect other tests.
-    let server: &'static Etcd = Box::leak(Box::new(Etcd::start("ddb-middle", Release::New, &Setup::default())));
+    let server = etcd::own("ddb-middle", Release::New, &[]);
     route("etcd", |_| Side::etcd(server, "middle"));
     server.kill();
 }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use etcd_client::{Client, PutOptions, TxnOp};
 
 use super::Told;
-use crate::support::etcd::{Etcd, Release, Setup, leader};
+use crate::support::etcd::{self, Etcd, Release, Setup, leader};
 use crate::support::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
 use crate::support::program::Site;
 use crate::support::scale::{figure, pick};
@@ -60,7 +60,7 @@ struct Case {
 #[test]
 #[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_etcd() {
-    let server = Box::leak(Box::new(Etcd::start("chaos-sink", Release::New, &Setup::default())));
+    let server = etcd::own("chaos-sink", Release::New, &[]);
     Case::new("etcd", Sink::Etcd(EtcdDb::empty(server, "chaos"))).run();
     server.kill();
 }

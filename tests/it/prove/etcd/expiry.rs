@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::Told;
-use crate::support::etcd::{self, Etcd, Release, Setup};
+use crate::support::etcd::{self, Release};
 use crate::support::etcddb::{EtcdDb, Lines, NEAR_US, are_near, assert_near, lines};
 use crate::support::pg;
 use crate::support::program::{Running, Site};
@@ -166,7 +166,7 @@ impl Ground {
 
 #[test]
 fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
-    let server: &'static Etcd = Box::leak(Box::new(Etcd::start("expiry", Release::New, &Setup::default())));
+    let server = etcd::own("expiry", Release::New, &[]);
     let mut ground = Ground { source: EtcdDb::create(server, "expiry", &items(100)), lives: Lives::new() };
     let folder = tempfile::tempdir().unwrap();
     let sinks = [

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::Told;
-use crate::support::etcd::{Etcd, Release, Setup};
+use crate::support::etcd::{self, Etcd, Release};
 use crate::support::etcddb::{EtcdDb, Lines, lines};
 use crate::support::program::Site;
 use crate::support::scale::{figure, full, pick};
@@ -25,8 +25,7 @@ const ALIVE: usize = 5;
 #[ignore = "make test-long"]
 fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
     let folder = tempfile::tempdir().unwrap();
-    let (sqlite, etcd) =
-        (SqliteDb::at(folder.path().join("dst")), EtcdDb::empty(crate::support::etcd::sink(), "quiet"));
+    let (sqlite, etcd) = (SqliteDb::at(folder.path().join("dst")), EtcdDb::empty(etcd::sink(), "quiet"));
     std::thread::scope(|scope| {
         scope.spawn(|| quiet("new-to-etcd", Release::New, &etcd.yaml(), || etcd.dump()));
         scope.spawn(|| quiet("old-to-sqlite", Release::Old, &sqlite.yaml(), || lines(&sqlite.dump(now_us()))));
@@ -34,7 +33,7 @@ fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
 }
 
 fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Sync) {
-    let server: &'static Etcd = Box::leak(Box::new(Etcd::start(&format!("quiet-{name}"), release, &Setup::default())));
+    let server = etcd::own(&format!("quiet-{name}"), release, &[]);
     let source = EtcdDb::create(server, "quiet", &items(200));
     let seconds = pick(5, 60);
     let lease = server.grant(seconds);

@@ -11,7 +11,7 @@ use etcd_client::{Client, Txn, TxnOp};
 
 use super::super::observer::revisions;
 use super::Told;
-use crate::support::etcd::{Etcd, Release, Setup};
+use crate::support::etcd::{self, Etcd, Release};
 use crate::support::etcddb::{EtcdDb, assert_near};
 use crate::support::port;
 use crate::support::program::{Site, get};
@@ -48,9 +48,7 @@ fn state(n: u64) -> Vec<Option<u64>> {
 
 fn watched(name: &str, release: Release) {
     // On a shared server, another test could compact the revisions before they are read.
-    let [from, to] = ["src", "dst"].map(|side| -> &'static Etcd {
-        Box::leak(Box::new(Etcd::start(&format!("whole-{name}-{side}"), release, &Setup::default())))
-    });
+    let [from, to] = ["src", "dst"].map(|side| etcd::own(&format!("whole-{name}-{side}"), release, &[]));
     let source = EtcdDb::empty(from, "whole");
     source.put("/other", b"0");
     let sink = EtcdDb::empty(to, "whole");
