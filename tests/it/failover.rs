@@ -73,8 +73,10 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     }
     assert!(reads.is_running() && writes.is_running(), "{}\n{}", reader.log(), writer.log());
     standby.psql("postgres", "select pg_promote()");
+    writer.wait("the promoted server has the item that it had lost", PATIENCE, || {
+        count(&standby, &written.name, "/kept") == "1"
+    });
     writer.until_caught_up(PATIENCE);
-    assert_eq!(count(&standby, &written.name, "/kept"), "1", "{}", writer.log());
     reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
     reader.until_caught_up(PATIENCE);
     assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "0", "{}", reader.log());
