@@ -80,5 +80,6 @@ pub trait Tail: Send {
 
     /// Tells the source that everything up to `upto` is durable in the sink, so that the source may forget it. `upto`
     /// is never beyond the frontier, the checkpoint that all lanes have passed. The call may be repeated.
+    /// It must not wait for the source: a stopping process makes it, too.
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()>;
 }

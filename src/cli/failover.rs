@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 
 #[cfg(feature = "sqlite")]
@@ -34,23 +34,25 @@ pub(super) async fn promote(mut config: Config, options: &Promote, printer: Prin
         switch_to_pipeline_user(&config)?;
     }
     refuse_conflicts(&config, &options.target).await?;
-    let mut receipts = Vec::new();
-    for pipeline in &config.pipelines {
-        receipts.push(promote::preview(&config, pipeline).await?);
-    }
     let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
     let objects = objects.collect::<Result<Vec<_>>>()?;
+    tracing::info!("asking both sides; a silent source takes {} s", config.timing.limits.answer.as_secs_f64());
+    let (receipts, answers) = tokio::join!(
+        try_join_all(config.pipelines.iter().map(|pipeline| Box::pin(promote::preview(&config, pipeline)))),
+        join_all(objects.iter().map(|route| Box::pin(once::probe(route)))),
+    );
+    let receipts = receipts?;
     config.object_pipelines.clear();
     if options.dry_run {
         receipts.iter().try_for_each(|receipt| printer.event("receipt", receipt, &dry_run_text(receipt)))?;
-        promote_objects(&objects, true, printer).await?;
+        promote_objects(&objects, answers, true, printer).await?;
         let may = receipts.iter().all(|receipt| receipt.refusals.is_empty());
         return Ok(if may { Exit::Done } else { Exit::Failed });
     }
     let confirmed = confirm(&receipts, options)?;
     let mut print_receipt = |receipt: &Receipt| printer.event("receipt", receipt, &text(receipt));
     promote::promote(config, receipts, confirmed, &mut print_receipt).await?;
-    promote_objects(&objects, false, printer).await.map(|()| Exit::Done)
+    promote_objects(&objects, answers, false, printer).await.map(|()| Exit::Done)
 }
 
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Skips a question that
@@ -76,8 +78,14 @@ fn confirm(receipts: &[Receipt], options: &Promote) -> Result<Confirmed> {
 
 /// Copies the remaining objects, such as recordings, and prints a receipt for each pipeline. This step comes last,
 /// because auth servers can start without objects.
-async fn promote_objects(routes: &[ObjectRoute], dry_run: bool, printer: Printer) -> Result<()> {
-    for receipt in join_all(routes.iter().map(|route| Box::pin(once::promote(route, dry_run)))).await {
+async fn promote_objects(
+    routes: &[ObjectRoute],
+    answers: Vec<Result<()>>,
+    dry_run: bool,
+    printer: Printer,
+) -> Result<()> {
+    let each = routes.iter().zip(answers).map(|(route, answer)| Box::pin(once::promote(route, answer, dry_run)));
+    for receipt in join_all(each).await {
         let Receipt { pipeline, last_change, objects, .. } = &receipt;
         let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
             (Some(count), _) if receipt.warnings.is_empty() => {
@@ -185,9 +193,9 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     let mut has_logged = false;
     loop {
         let mut closed = None;
-        for pipeline in &config.pipelines {
-            let route = Route::open(config, pipeline)?;
-            match promote::mark::read(&route).await {
+        let read = |pipeline| async move { promote::mark::read(&Route::open(config, pipeline)?).await };
+        for (pipeline, mark) in config.pipelines.iter().zip(join_all(config.pipelines.iter().map(read)).await) {
+            match mark {
                 Ok(Some(_)) => {}
                 Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
                 Ok(None) | Err(_) => closed = Some(&pipeline.name),

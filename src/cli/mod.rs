@@ -38,6 +38,10 @@ pub use exit::Exit;
 use print::Printer;
 use watch::Screen;
 
+/// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
+/// lookup of a name in a lost region, or a read from its file system.
+const SHUTDOWN: Duration = Duration::from_millis(250);
+
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
 pub fn main() -> Exit {
     let Cli { command, output } = match Cli::try_parse() {
@@ -51,7 +55,7 @@ pub fn main() -> Exit {
     exit::install_panic_hook(output.json);
     start_logs(output);
     keep_memory_private();
-    let done = runtime().and_then(|runtime| runtime.block_on(run(&command, Printer { json: output.json })));
+    let done = block_on(run(&command, Printer { json: output.json }));
     done.unwrap_or_else(|error| exit::report(&error, output.json))
 }
 
@@ -68,13 +72,17 @@ fn keep_memory_private() {
     }
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime> {
+/// Starts the runtime and its threads, and runs a command.
+fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("driftless").build();
-    runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))
+    let runtime = runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
+    runtime.spawn(telemetry::waits::log_long_waits());
+    let done = runtime.block_on(command);
+    runtime.shutdown_timeout(SHUTDOWN);
+    done
 }
 
 async fn run(command: &Command, printer: Printer) -> Result<Exit> {
-    tokio::spawn(telemetry::waits::log_long_waits());
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,

@@ -7,6 +7,7 @@ use std::io;
 
 use crate::commands::local::Local;
 use crate::commands::owner::{self, Ownership};
+use crate::commands::promote::Source;
 use crate::commands::promote::seal::{drop_slot, release};
 use crate::commands::route::Route;
 use crate::commands::{replaced, shared, status, unchosen_readers};
@@ -45,7 +46,7 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.describe())));
         let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
-        let slot = drop_slot(config, pipeline, route).await;
+        let slot = drop_slot(config, pipeline, route, Source::Answers).await;
         done.extend(slot.map(|what| (pipeline.name.clone(), what)));
     }
     for Idle { pipeline, route, journal, .. } in &all {

@@ -280,11 +280,13 @@ async fn run_pipeline(
     let result = opposite::run_unless_opposed(route, stop.clone(), &halt, running).await;
     let result = match result {
         // End with an error, so that a supervisor restarts this process. If `promote` fails, the copy then stays up to
-        // date.
+        // date. `promote` is waiting, and cleans up at the source itself.
         Ok(()) if *halt.borrow() && !*stop.borrow() => Err(Error::transient(PROMOTED)),
-        result => result,
+        result => {
+            route.source.leave(route.timing.limits.leave).await;
+            result
+        }
     };
-    route.source.leave(route.timing.limits.leave).await;
     over.send_replace(true);
     drop(serving.await);
     result.map_err(named)

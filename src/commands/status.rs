@@ -54,21 +54,21 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     if let Some(view) = ask(&route.local, route.timing.limits.status).await? {
         return route.refuse_other_sides().map(|()| view);
     }
-    let (record, head) = tokio::join!(inspect(&route), head(&route));
-    let record = record?;
-    if let Ok(Some(mark)) = promote::mark::read(&route).await {
+    let (seen, head, mark) = tokio::join!(Seen::read(&route), head(&route), promote::mark::read(&route));
+    let seen = seen?;
+    if let Ok(Some(mark)) = mark {
         let at = jiff::Timestamp::from_microsecond(mark.at).map(|at| at.to_string()).unwrap_or_default();
         let reason = format!("the destination was promoted at {at}: it is the live store now, and nothing is copied");
         return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
     }
-    let mut view = from_records(&pipeline.name, &route.scope.extent, record.as_ref(), head.as_ref().ok());
+    let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
     if let Some(topic) = route.source.topic() {
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
     }
-    if let Some(record) = record
-        && is_run_elsewhere(&route, &record, route.timing.limits.owner_watch).await?
+    if let Some(record) = &seen.record
+        && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
     {
-        view.state = remote_state(&record, &route.scope.extent, view.consistent).to_owned();
+        view.state = remote_state(record, &route.scope.extent, view.consistent).to_owned();
         view.reason = format!("run by another process, {}", record.owner.0);
     }
     if let Some(found) = route.local.differences() {
@@ -102,26 +102,37 @@ pub(super) async fn is_running(route: &Route) -> Result<bool> {
     {
         return Ok(true);
     }
-    match inspect(route).await? {
-        Some(record) => is_run_elsewhere(route, &record, route.timing.limits.long_owner_watch()).await,
-        None => Ok(false),
-    }
+    Seen::read(route).await?.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await
 }
 
-/// Returns whether a process on another machine runs the stream, by watching the stream's record for changes. To detect
-/// a process on this machine, ask its control socket first.
-pub(super) async fn is_run_elsewhere(route: &Route, record: &StreamRecord, timeout: Duration) -> Result<bool> {
-    if owner::peek(&route.local).as_ref() == Some(&record.owner) {
-        return Ok(false);
+/// The destination's record of the stream, if it has one, and when it was read.
+pub(super) struct Seen {
+    pub(super) record: Option<StreamRecord>,
+    at: Instant,
+}
+
+impl Seen {
+    pub(super) async fn read(route: &Route) -> Result<Self> {
+        Ok(Self { record: inspect(route).await?, at: Instant::now() })
     }
-    let begun = Instant::now();
-    while begun.elapsed() < timeout {
-        tokio::time::sleep(POLL).await;
-        if inspect(route).await?.is_some_and(|later| later.activity() != record.activity()) {
-            return Ok(true);
+
+    /// Returns whether a process on another machine runs the stream, by watching the record for changes until `watch`
+    /// after it was read. So a wait for a silent source in between counts. To detect a process on this machine, ask its
+    /// control socket first.
+    pub(super) async fn is_run_elsewhere(&self, route: &Route, watch: Duration) -> Result<bool> {
+        let ours = owner::peek(&route.local);
+        let Some(record) = self.record.as_ref().filter(|record| ours.as_ref() != Some(&record.owner)) else {
+            return Ok(false);
+        };
+        loop {
+            let is_last = self.at.elapsed() >= watch;
+            let has_changed = inspect(route).await?.is_some_and(|later| later.activity() != record.activity());
+            if has_changed || is_last {
+                return Ok(has_changed);
+            }
+            tokio::time::sleep(POLL).await;
         }
     }
-    Ok(false)
 }
 
 /// Reads the destination's record of the stream, or returns `None` if there is none.

@@ -20,7 +20,7 @@ use crate::engine::lane::heartbeat::Heartbeat;
 use crate::engine::lane::inbox::{Inbox, inbox};
 use crate::engine::lane::patches::{Patches, Staged};
 use crate::engine::lane::progress::Progress;
-use crate::engine::lane::runner::{Runner, Signals, stopping};
+use crate::engine::lane::runner::{Runner, Signals};
 use crate::engine::pipeline::Pipeline;
 use crate::engine::preflight;
 use crate::engine::report;
@@ -67,8 +67,6 @@ pub(crate) enum Event<T> {
     Ready(T),
     /// The frontier may have moved, or a tick is due.
     Poll,
-    /// The pipeline has to stop.
-    Stop,
 }
 
 impl<'a> ClaimedLanes<'a> {
@@ -96,7 +94,10 @@ impl<'a> ClaimedLanes<'a> {
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = match &record {
             Some(record) => record.foreign,
-            None => waiting("the destination to say whether it holds data", preflight::holds_data(pipeline)).await?,
+            None => {
+                let holds_data = pipeline.unless_stopped(Box::pin(preflight::holds_data(pipeline)));
+                waiting("the destination to say whether it holds data", holds_data).await?
+            }
         };
         let settings = &pipeline.settings;
         let scope = Scope { lanes: pipeline.lanes(record.as_ref()), ..settings.scope.clone() };
@@ -219,7 +220,6 @@ impl<'a> ClaimedLanes<'a> {
             }
             self.tick();
             let pause = self.next_tick.saturating_sub(self.pipeline.clock.now());
-            // Ignore a request to stop: the caller handles it when these dispatches are durable.
             tokio::select! {
                 biased;
                 ended = self.lanes.next() => return Err(lane_ended(ended)),
@@ -239,7 +239,6 @@ impl<'a> ClaimedLanes<'a> {
             biased;
             ended = self.lanes.next() => Err(lane_ended(ended)),
             live = self.watch.alarm() => Err(live),
-            () = stopping(&pipeline.stop) => Ok(Event::Stop),
             came = other => Ok(Event::Ready(came?)),
             head = answer(&mut self.head) => {
                 self.on_head(head)?;

@@ -9,10 +9,10 @@ use crate::engine::clock::Clock;
 use crate::engine::diff::tally::Tally;
 use crate::engine::flow::live_cluster::Guard;
 use crate::engine::lane::host::Host;
-use crate::engine::lane::runner::stopping;
+use crate::engine::lane::runner::unless_stopped;
 use crate::engine::plan;
 use crate::engine::status::Shared;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::model::{Batch, Owner, Scope, StreamId, StreamRecord};
 use crate::sink::Sink;
 use crate::source::{AskIdentity, Source};
@@ -114,12 +114,8 @@ impl Pipeline {
         *self.stop.borrow()
     }
 
-    /// Runs `work`, which must be cancel-safe. Returns [`Fault::Stopped`] if the pipeline is told to stop first.
+    /// Runs `work`. If the pipeline is told to stop first, cancels it and returns the error `Stopped`.
     pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            biased;
-            () = stopping(&self.stop) => Err(Error::stopped()),
-            done = work => done,
-        }
+        unless_stopped(&self.stop, work).await
     }
 }

@@ -4,7 +4,11 @@
 //! To *pin* the source means: read its head, and make the source keep all later changes. Invariant 1: *pin before you
 //! scan*. Every lane commits the head and the names of the ranges before the first page is read. So the tail, which is
 //! the source's stream of changes, brings every change that happens during the scan.
+//!
+//! A request to stop cancels the phases as a whole, wherever they wait, so a silent source cannot delay it. That is as
+//! safe as a crash at the same place. The lanes then commit what they have received.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
@@ -20,6 +24,7 @@ use crate::engine::report;
 use crate::engine::status::State;
 use crate::error::{Fault, Result};
 use crate::model::{Checkpoint, Position, StreamRecord, Table, WalkId};
+use crate::source::Tail;
 use crate::telemetry::waits::waiting;
 
 /// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
@@ -43,7 +48,12 @@ pub(crate) async fn run(
     if let Some(gap) = &gap_here {
         claimed.report_gap(gap);
     }
-    let result = run_phases(&mut claimed, &lanes, gap_here.is_some(), repairs, made_progress).await;
+    let mut tail = None;
+    let phases = run_phases(&mut claimed, &lanes, gap_here.is_some(), &mut tail, repairs, made_progress);
+    let Err(error) = pipeline.unless_stopped(Box::pin(phases)).await;
+    let is_stop = error.fault() == Fault::Stopped && pipeline.is_stopping();
+    let result = if is_stop { wind_down(&mut claimed, tail.take()).await } else { Err(error) };
+    drop(tail);
     let result = claimed.shut_down(result).await;
     if let Err(error) = &result {
         claimed.dispatcher.advance();
@@ -61,13 +71,22 @@ pub(crate) async fn run(
     result
 }
 
+/// Lets the lanes commit what they have received, and tells the source how far they have come.
+async fn wind_down(claimed: &mut ClaimedLanes<'_>, tail: Option<Box<dyn Tail>>) -> Result<()> {
+    claimed.drain().await?;
+    let Some(mut tail) = tail else { return Ok(()) };
+    tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
+}
+
+/// Runs the phases until one fails. Leaves the source's open stream in `tail`, where it outlives a cancellation.
 async fn run_phases(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
     has_gap: bool,
+    tail: &mut Option<Box<dyn Tail>>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<()> {
+) -> Result<Infallible> {
     let pipeline = claimed.pipeline;
     if let Some(step) = claimed.ended.recovery_step() {
         claimed.mark(&step.forget, &step.upto).await?;
@@ -80,7 +99,7 @@ async fn run_phases(
     let was_consistent = plan == Plan::Follow && plan::was_consistent(lanes);
     claimed.signals.read_ahead.set_consistent(was_consistent);
     if matches!(plan, Plan::Pin { generation: 1, .. }) {
-        pipeline.unless_stopped(pipeline.source_store.begin()).await?;
+        pipeline.source_store.begin().await?;
     }
     if preflight::needs_source_check(&plan, claimed.foreign) {
         preflight::refuse_empty_or_other_source(pipeline).await?;
@@ -108,18 +127,21 @@ async fn run_phases(
     if let Plan::Load { generation } = plan {
         pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
         claimed.set_state(State::Snapshot, "copying all rows");
-        if !snapshot::run(claimed, generation).await? {
-            return claimed.drain().await;
-        }
+        snapshot::run(claimed, generation).await?;
     }
     waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
-    follow::run(claimed, plan, &tables, repairs, made_progress).await
+    let from = claimed.dispatcher.frontier().checkpoint().tail();
+    let opened = waiting("the source to open its stream", pipeline.source.tail(&from, &claimed.pool)).await?;
+    follow::run(claimed, tail.insert(opened).as_mut(), plan, &tables, repairs, made_progress).await
 }
 
 /// Runs one session of `clone`, which copies the source once and does not follow it.
-pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<StreamRecord>) -> Result<Option<Copied>> {
+pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<StreamRecord>) -> Result<Copied> {
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
-    let result = copy_once::run(&mut claimed, &lanes).await;
+    let mut result = pipeline.unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes))).await;
+    if result.as_ref().is_err_and(|error| error.fault() == Fault::Stopped) && pipeline.is_stopping() {
+        result = claimed.drain().await.and(result);
+    }
     claimed.shut_down(result).await
 }
 
@@ -140,7 +162,7 @@ async fn pin(
         claimed.mark(std::slice::from_ref(&scope), &[]).await?;
     }
     let pin = if generation == 1 { pipeline.source.pin() } else { pipeline.source.repin() };
-    let pin = waiting("the source to keep its changes for this stream", pipeline.unless_stopped(pin)).await?;
+    let pin = waiting("the source to keep its changes for this stream", pin).await?;
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];

@@ -58,12 +58,12 @@ impl Pipeline {
     async fn retry_clone(&self) -> Result<Option<Copied>> {
         let mut failures = 0;
         loop {
-            let result = match self.wait_until_claimable().await {
+            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
                 Ok(record) => session::run_once(self, record).await,
                 Err(error) => Err(error),
             };
             let error = match result {
-                Ok(copied) => return Ok(copied),
+                Ok(copied) => return Ok(Some(copied)),
                 Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => return Ok(None),
                 Err(error) if error.fault() == Fault::Stopped => return Err(unexpected_stop()),
                 Err(error) => error,
@@ -112,7 +112,7 @@ impl Pipeline {
         let mut away = None;
         loop {
             let mut made_progress = false;
-            let result = match self.wait_until_claimable().await {
+            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
                 Ok(record) => {
                     if let Some(since) = away.take() {
                         report::answers_again(stream, "destination", self.clock.now().saturating_sub(since));
@@ -162,7 +162,7 @@ impl Pipeline {
             self.refuse_if_superseded(record.as_ref())?;
             if standby.may_claim(record.as_ref(), &settings.owner, settings.takeover, self.clock.now()) {
                 if let Some(guard) = &self.guard {
-                    self.unless_stopped(guard.admit(record.as_ref())).await?;
+                    guard.admit(record.as_ref()).await?;
                 }
                 return Ok(record);
             }
@@ -178,7 +178,7 @@ impl Pipeline {
             }
             // Publish the copy's checkpoint, because an operator may ask a standby for it.
             self.status.update(|status| status.frontier = record.map(|record| record.frontier()).unwrap_or_default());
-            self.pause(self.settings.timing.periods.tick).await?;
+            self.clock.sleep(self.settings.timing.periods.tick).await;
         }
     }
 

@@ -1,15 +1,17 @@
 //! The source's region is lost, so only the journal still has changes. The runbook promotes the copy once `status` has
-//! not changed for two minutes. The copy must have everything by then, even after a restart.
+//! not changed for two minutes. The copy must have everything by then, even after a restart. And `promote` must
+//! not wait for that region, whatever the running process is doing.
 
 use serde_json::json;
 
+use crate::promote::{cluster_items, receipt};
 use crate::sqlite::Locked;
 use crate::support::etcd::{self, Proxy, Weather};
 use crate::support::etcddb::EtcdDb;
 use crate::support::pg;
-use crate::support::program::Site;
+use crate::support::program::{Running, Site};
 use crate::support::simulated::Simulated;
-use crate::support::teleport::{PgDb, SqliteDb, items};
+use crate::support::teleport::{Item, PgDb, SqliteDb, items};
 use crate::support::timing::timing;
 use crate::support::until::PATIENCE;
 
@@ -24,8 +26,16 @@ struct Region {
     write: Box<dyn Fn()>,
 }
 
+/// A cluster that can be promoted, with about `count` other items.
+fn cluster_with(count: usize) -> Vec<Item> {
+    let mut all = cluster_items();
+    let others: Vec<_> = items(count).into_iter().filter(|other| all.iter().all(|one| one.key != other.key)).collect();
+    all.extend(others);
+    all
+}
+
 fn postgresql() -> Region {
-    let source = PgDb::create(pg::primary(), "region", &items(50));
+    let source = PgDb::create(pg::primary(), "region", &cluster_with(50));
     let way = Proxy::to(pg::primary().port);
     // Uses many transactions, because the first one would arrive in any case: it is in transit when the
     // source disappears.
@@ -43,7 +53,7 @@ fn each(late: usize, put: impl Fn(&str) + 'static) -> Box<dyn Fn()> {
 }
 
 fn etcd() -> Region {
-    let source = EtcdDb::create(etcd::source(), "region", &items(5));
+    let source = EtcdDb::create(etcd::source(), "region", &cluster_with(5));
     let way = Proxy::to(etcd::source().port);
     let src = source.yaml().replace(&etcd::source().url(), &way.url());
     Region { hint: "etcd", src, way, late: 200, write: each(200, move |key| source.put(key, b"planted")) }
@@ -51,7 +61,7 @@ fn etcd() -> Region {
 
 fn simulated(hint: &'static str, src: fn(&Simulated, &Proxy) -> String) -> Region {
     let source = Simulated::start(&json!({"get_records_per_second": 0}), 1);
-    source.put("/nodes/first", b"planted", None);
+    cluster_items().iter().for_each(|item| source.put(&item.key, item.value.as_deref().unwrap(), None));
     let way = Proxy::to(source.service.port);
     let src = src(&source, &way);
     Region { hint, src, way, late: 200, write: each(200, move |key| source.put(key, b"planted", None)) }
@@ -124,4 +134,101 @@ fn a_restart_after_the_loss_still_delivers_the_journal() {
 #[ignore = "make test-long"]
 fn a_restart_delivers_the_journal_while_the_source_is_silent() {
     a_restart_brings_it(Weather::Silent, &[postgresql, etcd, dynamodb, streams]);
+}
+
+/// Starts a pipeline from `src` into `sink`, and waits until it has caught up.
+fn following(name: &str, src: &str, sink: &SqliteDb, has_journal: bool, timing: &str) -> (Site, Running) {
+    let journal = if has_journal { "journal: { enabled: true }\n" } else { "" };
+    let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {}\n{journal}", sink.yaml()));
+    site.timing(timing);
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    (site, running)
+}
+
+/// The running process has lost its connections, and waits for new ones. No timeout helps it within the test.
+fn promote_does_not_wait(region: &Region, has_journal: bool) {
+    let folder = tempfile::tempdir().unwrap();
+    let (sink, name) = (SqliteDb::at(folder.path()), format!("silent-{}-{has_journal}", region.hint));
+    let endless = "login=1h,connect=1h,request=1h,watch=1h,leave=1h,facts=1h,answer=1h";
+    let (site, running) = following(&name, &region.src, &sink, has_journal, endless);
+    let epoch = site.status()["epoch"].as_u64();
+    region.way.set(Weather::Cut);
+    site.until("the process has begun another session", PATIENCE, |status| status["epoch"].as_u64() > epoch);
+    region.way.set(Weather::Silent);
+    site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
+    site.timing("answer=2s,lost_source=1s");
+    let done = site.run("promote", &["--source-lost", "--json"]);
+    assert_eq!(receipt(&done)["promoted"], true);
+    assert!(done.stderr.contains("asking both sides"), "{}", done.stderr);
+    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+    assert_eq!(site.run("gate", &[]).code, Some(0));
+}
+
+#[test]
+fn promote_does_not_wait_for_a_silent_postgresql() {
+    promote_does_not_wait(&postgresql(), false);
+}
+
+#[test]
+fn promote_does_not_wait_for_a_silent_postgresql_behind_a_journal() {
+    promote_does_not_wait(&postgresql(), true);
+}
+
+#[test]
+fn promote_does_not_wait_for_a_silent_etcd() {
+    promote_does_not_wait(&etcd(), false);
+}
+
+#[test]
+fn promote_does_not_wait_for_a_silent_dynamodb() {
+    promote_does_not_wait(&dynamodb(), true);
+}
+
+/// The packets to a source are dropped; a SQLite file, which has none, is locked. `promote` comes at ten moments.
+#[cfg(feature = "prove")]
+#[test]
+fn promote_takes_under_ten_seconds_at_any_moment() {
+    use std::time::{Duration, Instant};
+
+    fn seconds(source: &str, moment: u64) -> f64 {
+        let folder = tempfile::tempdir().unwrap();
+        let (sink, name) = (SqliteDb::at(folder.path().join("dst")), format!("dropped-{source}-{moment}"));
+        let file = SqliteDb::create(folder.path().join("src"), &cluster_items());
+        let region = match source {
+            "postgresql" | "postgresql-journal" => Some(postgresql()),
+            "etcd" => Some(etcd()),
+            "dynamodb" => Some(dynamodb()),
+            _ => None,
+        };
+        let src = region.as_ref().map_or_else(|| file.yaml(), |region| region.src.clone());
+        let (site, running) = following(&name, &src, &sink, source.ends_with("journal"), "tick=1s");
+        region.iter().for_each(|region| region.way.drop_packets());
+        let _lock = Locked::by_another_process(&file.file(), "begin exclusive");
+        std::thread::sleep(Duration::from_secs(moment));
+        let begun = Instant::now();
+        let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
+        let seconds = begun.elapsed().as_secs_f64();
+        assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("lost")), "{name}");
+        assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+        seconds
+    }
+
+    const MOMENTS: [u64; 10] = [1, 5, 12, 17, 25, 40, 70, 150, 300, 600];
+    const SOURCES: [&str; 5] = ["postgresql", "postgresql-journal", "etcd", "dynamodb", "sqlite"];
+    let all = std::thread::scope(|scope| {
+        // Start the longest waits first, and one at a time, so that no measurement meets fifty starting servers.
+        let start = |source, moment| {
+            std::thread::sleep(Duration::from_secs(2));
+            (source, moment, scope.spawn(move || seconds(source, moment)))
+        };
+        let all: Vec<_> =
+            MOMENTS.iter().rev().flat_map(|&moment| SOURCES.map(|source| start(source, moment))).collect();
+        all.into_iter().rev().map(|(source, moment, one)| (source, moment, one.join().unwrap())).collect::<Vec<_>>()
+    });
+    for source in SOURCES {
+        let each = all.iter().filter(|one| one.0 == source).map(|(_, moment, took)| format!("{moment} s: {took:.1} s"));
+        crate::support::scale::figure("7.2", source, each.collect::<Vec<_>>().join(", "));
+    }
+    assert!(all.iter().all(|(_, _, took)| *took < 10.0), "{all:?}");
 }

@@ -160,18 +160,25 @@ pub async fn status(route: &ObjectRoute) -> Result<View> {
     Ok(View { name, state: "stopped".into(), was_consistent: complete.is_some(), frontier, reason, ..View::default() })
 }
 
-/// Returns the receipt of `promote`. Unless `dry_run` is set, first stops the pipeline and copies the last objects.
-/// Never fails: objects must not keep a cluster from starting. The receipt names what may be missing.
-pub async fn promote(route: &ObjectRoute, dry_run: bool) -> Receipt {
+/// Asks both sides whether `promote` can copy the last objects.
+///
+/// # Errors
+/// When a side refuses driftless, or does not answer in time.
+pub async fn probe(route: &ObjectRoute) -> Result<()> {
+    let limit = route.timing.limits.answer;
+    let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
+    tokio::time::timeout(limit, check::refuse_sides(route)).await.map_err(silent)?
+}
+
+/// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
+/// pipeline and copies the last objects. Never fails: objects must not keep a cluster from starting. The receipt names
+/// what may be missing.
+pub async fn promote(route: &ObjectRoute, answer: Result<()>, dry_run: bool) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt { pipeline: name.clone(), promoted: !dry_run, ..Receipt::default() };
-    let silent = |_| Err(Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64())));
-    let answer = tokio::time::timeout(route.timing.limits.answer, check::refuse_sides(route));
-    let (answer, ownership) = tokio::join!(answer, async {
-        if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) }
-    });
+    let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };
     let (mut tally, mut is_whole) = (Tally::default(), false);
-    match (answer.unwrap_or_else(silent), ownership) {
+    match (answer, ownership) {
         (Err(error), _) => (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string())),
         (Ok(()), None) => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),

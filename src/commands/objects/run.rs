@@ -109,7 +109,8 @@ async fn follow(
     let drained = async {
         let ended = ending.await;
         let begun = Instant::now();
-        while follower.open() > 0 && begun.elapsed() < DRAIN_TIMEOUT {
+        // `promote` is waiting, and copies the last objects itself.
+        while ended.is_ok() && follower.open() > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             tokio::time::sleep(POLL).await;
         }
         ended

@@ -22,6 +22,7 @@ pub(super) use crate::commands::promote::catch_up::own;
 use crate::commands::promote::catch_up::{catch_up, stop_others};
 use crate::commands::promote::seal::{drop_slot, release, seal};
 use crate::commands::route::Route;
+use crate::commands::status::Seen;
 use crate::commands::view::was_consistent;
 use crate::commands::{owner, status, wall_clock};
 use crate::config::{Config, Pipeline};
@@ -134,9 +135,9 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     if let Some(mark) = mark::read(&route).await? {
         return Ok(receipt.promoted_earlier(&mark));
     }
-    let (view, head, contents) =
-        tokio::join!(status::of_pipeline(config, pipeline), status::head(&route), contents(&route));
-    let (view, contents, record) = (view?, contents?, status::inspect(&route).await?);
+    let (view, head, contents, seen) =
+        tokio::join!(status::of_pipeline(config, pipeline), status::head(&route), contents(&route), Seen::read(&route));
+    let (view, contents, seen, record) = (view?, contents?, seen?, status::inspect(&route).await?);
     if let Err(error) = head {
         (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string()));
     }
@@ -152,9 +153,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         _ if view.reason.starts_with("the copy is") => receipt.refusals.push(view.reason),
         _ => receipt.refusals.push(format!("the copy is not complete: {}", view.reason)),
     }
-    if let Some(record) = record.as_ref().filter(|_| is_lost)
-        && status::is_run_elsewhere(&route, record, route.timing.limits.long_owner_watch()).await?
-    {
+    if is_lost && seen.is_run_elsewhere(&route, route.timing.limits.long_owner_watch()).await? {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";
         receipt.refusals.push(why.to_owned());
     }
@@ -268,7 +267,7 @@ pub async fn promote(
         let mut receipt = receipt.clone();
         if status::inspect(&route).await?.is_some() {
             let ownership = own(&route.local, &route.timing.limits).await?;
-            receipt.warnings.extend(drop_slot(&config, pipeline, &route).await);
+            receipt.warnings.extend(drop_slot(&config, pipeline, &route, receipt.source).await);
             release(&route, ownership.owner()).await?;
         }
         done(&receipt)?;

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
+
 use crate::commands::owner::{self, Ownership};
 use crate::commands::promote::catch_up::own;
 use crate::commands::promote::{Receipt, Source, contents, mark};
@@ -50,6 +52,7 @@ pub async fn seal(
         };
         all.push(LockedCopy { pipeline, route, ownership, receipt });
     }
+    try_join_all(all.iter().filter(|held| !held.receipt.promoted).map(LockedCopy::refuse_returned_source)).await?;
     for held in all.iter_mut().filter(|held| !held.receipt.promoted) {
         held.check(has_run).await?;
         failpoint::reach("promote-fenced");
@@ -66,7 +69,7 @@ pub async fn seal(
     }
     for LockedCopy { pipeline, route, ownership, receipt } in &mut all {
         // Remove the record last: as long as it exists, the next `promote` repeats these steps.
-        receipt.warnings.extend(drop_slot(config, pipeline, route).await);
+        receipt.warnings.extend(drop_slot(config, pipeline, route, receipt.source).await);
         release(route, ownership.owner()).await?;
         done(receipt)?;
     }
@@ -74,14 +77,19 @@ pub async fn seal(
 }
 
 impl LockedCopy<'_> {
-    /// Fences every writer. Fails if the copy or its source has changed since the operator confirmed the promotion.
-    async fn check(&mut self, has_run: bool) -> Result<()> {
-        let (name, route) = (&self.pipeline.name, &self.route);
-        let head = tokio::time::timeout(route.timing.limits.lost_source, status::head(route));
+    /// Fails if a source that counts as lost answers again.
+    async fn refuse_returned_source(&self) -> Result<()> {
+        let head = tokio::time::timeout(self.route.timing.limits.lost_source, status::head(&self.route));
         if self.receipt.source == Source::Lost && matches!(head.await, Ok(Ok(_))) {
             let why = "the source answers again, so it is not lost; to promote the copy anyway, repeat `promote`";
-            return Err(Error::transient(format!("{name}: {why}")));
+            return Err(Error::transient(format!("{}: {why}", self.pipeline.name)));
         }
+        Ok(())
+    }
+
+    /// Fences every writer. Fails if the copy has changed since the operator confirmed the promotion.
+    async fn check(&mut self, has_run: bool) -> Result<()> {
+        let (name, route) = (&self.pipeline.name, &self.route);
         if has_run {
             self.receipt.contents = contents(route).await?;
         }
@@ -110,12 +118,14 @@ pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
 }
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
-pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route) -> Option<String> {
+/// Does not wait for a `source` that is lost.
+pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route, source: Source) -> Option<String> {
     if !route.source.has_slot() || !unchosen_readers(config, pipeline).is_empty() {
         return None;
     }
-    let dropped = tokio::time::timeout(route.timing.limits.answer, route.source.drop_slot()).await;
-    let is_gone = matches!(dropped, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
+    let dropped = tokio::time::timeout(route.timing.limits.answer, route.source.drop_slot());
+    let is_gone = source == Source::Answers
+        && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
         format!(
             "the old source still keeps its log for this pipeline; when it answers again, run \

@@ -71,10 +71,22 @@ impl Signals {
 }
 
 /// Waits until `stop` asks the process to stop.
-pub(crate) async fn stopping(stop: &watch::Receiver<bool>) {
+async fn stopping(stop: &watch::Receiver<bool>) {
     if stop.clone().wait_for(|stop| *stop).await.is_err() {
         // The sender is gone, so no stop can be requested any more.
         std::future::pending::<()>().await;
+    }
+}
+
+/// Runs `work`. If `stop` asks the process to stop first, cancels it and returns the error `Stopped`.
+pub(crate) async fn unless_stopped<T>(
+    stop: &watch::Receiver<bool>,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        biased;
+        () = stopping(stop) => Err(Error::stopped()),
+        done = work => done,
     }
 }
 
@@ -170,7 +182,7 @@ impl Runner {
             self.wait_for_answer(1).await?;
         }
         let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
-        let changes = self.heartbeat.during(changes).await?;
+        let changes = self.heartbeat.during(unless_stopped(&self.signals.stop, changes)).await?;
         self.staged.clear();
         let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
         let resolved = Arc::new(Commit { number, changes, forget, upto });
@@ -186,7 +198,7 @@ impl Runner {
         }
         if Patches::any(&changes) {
             let resolved = self.patches.resolve(&changes, &self.staged, &self.signals.read_ahead);
-            let resolved = self.heartbeat.during(resolved).await?;
+            let resolved = self.heartbeat.during(unless_stopped(&self.signals.stop, resolved)).await?;
             changes = Arc::new(resolved);
         }
         self.staged.note(&changes);

@@ -51,15 +51,15 @@ pub struct Copied {
     keys: KeyDigest,
 }
 
-/// Copies everything once. Returns `None` if the pipeline was told to stop first.
-pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Option<Copied>> {
+/// Copies everything once.
+pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Copied> {
     let pipeline = claimed.pipeline;
     claimed.set_state(State::Snapshot, "copying");
     let newest = plan::newest_clone(lanes);
     let (last, mark) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
     let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);
     if !resumes {
-        pipeline.unless_stopped(pipeline.source_store.begin()).await?;
+        pipeline.source_store.begin().await?;
     }
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let is_seeded = !resumes && preflight::is_seeded(pipeline).await?;
@@ -79,10 +79,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let compares_all = resumes || is_seeded;
     let mut copied = Copied::default();
     let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
-    if !snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await? {
-        claimed.drain().await?;
-        return Ok(None);
-    }
+    snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await?;
     let loaded = copied.items;
     copied.written = loaded;
     waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
@@ -104,7 +101,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let marks = [StreamMark::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
     snapshot::finish(claimed, walk, &marks).await?;
     claimed.drain().await?;
-    Ok(Some(copied))
+    Ok(copied)
 }
 
 fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copied) -> Result<()> {
@@ -175,9 +172,6 @@ async fn compare(
         if let Event::Ready(Some(tally)) = claimed.event(came).await? {
             break tally;
         }
-        if pipeline.is_stopping() {
-            return Err(Error::stopped());
-        }
     };
     report::compared(pipeline.settings.stream.as_str(), &tally);
     claimed.flush().await?;
@@ -197,7 +191,7 @@ pub(crate) async fn refuse_added_items(
     if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::has_key_digest(lanes, extent) {
         return Ok(());
     }
-    let keys = pipeline.unless_stopped(keys(pipeline)).await?;
+    let keys = keys(pipeline).await?;
     let mark = plan::cloned(extent, &keys);
     if lanes.iter().any(|lane| lane.names(&mark)) {
         return Ok(());

@@ -2,6 +2,7 @@
 //! the tail the *frontier*, the checkpoint that all lanes have passed, so that the source may forget older changes.
 //! Runs a resync or a repair at the same time.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
@@ -19,7 +20,6 @@ use crate::engine::status::State;
 use crate::error::{Error, Fault, Result};
 use crate::model::{Batch, Checkpoint, Position, StreamMark, Table, WalkId};
 use crate::source::{Fut, Tail};
-use crate::telemetry::waits::waiting;
 
 /// How close the sink is to being consistent.
 enum Consistency {
@@ -70,17 +70,15 @@ struct SideTasks<'p> {
     consistency: Consistency,
 }
 
-/// Follows the source until the pipeline is told to stop. Sets `made_progress` once the sink is consistent.
+/// Follows the source's open stream `tail` until an error occurs. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
     claimed: &mut ClaimedLanes<'_>,
+    tail: &mut dyn Tail,
     plan: Plan,
     tables: &[Arc<Table>],
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<()> {
-    let from = claimed.dispatcher.frontier().checkpoint().tail();
-    let tail = claimed.pipeline.source.tail(&from, &claimed.pool);
-    let mut tail = waiting("the source to open its stream", tail).await?;
+) -> Result<Infallible> {
     claimed.opened();
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
@@ -90,7 +88,7 @@ pub(crate) async fn run(
     let handoff = Handoff::default();
     let mut tasks = SideTasks::new(claimed, &handoff, &plan, requester);
     loop {
-        advance_and_release(claimed, tail.as_mut(), &handoff).await?;
+        advance_and_release(claimed, tail, &handoff).await?;
         // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
         // still list them.
         if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
@@ -106,7 +104,7 @@ pub(crate) async fn run(
         if let Some(change) = lane_count_restart(claimed, &tasks) {
             return drain_and_fail(claimed, tasks, change).await;
         }
-        let event = match tasks.event(claimed, tail.as_mut(), repairs).await {
+        let event = match tasks.event(claimed, tail, repairs).await {
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
             Err(error) if error.fault().is_recoverable() || error.fault() == Fault::Config => {
@@ -117,16 +115,12 @@ pub(crate) async fn run(
         match event {
             Event::Ready(wakeup) => tasks.handle(claimed, wakeup)?,
             Event::Poll => {}
-            Event::Stop => break,
         }
     }
-    drop(tasks);
-    claimed.drain().await?;
-    tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<()> {
+async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Infallible> {
     drop(tasks);
     claimed.drain().await?;
     Err(error)

@@ -23,18 +23,15 @@ use crate::telemetry::waits::waiting;
 /// range also holds a batch of the pool.
 const AT_ONCE_MAX: usize = 8;
 
-/// Makes the first copy of the given generation, or the rest of it after a restart. Returns false if the pipeline was
-/// told to stop first.
-pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Result<bool> {
+/// Makes the first copy of the given generation, or the rest of it after a restart.
+pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Result<()> {
     let walk = WalkId::Snapshot(generation);
     let (store, _) = view(claimed.pipeline).await?;
-    if !copy(claimed, walk, &store, &mut |_| Ok(())).await? {
-        return Ok(false);
-    }
+    copy(claimed, walk, &store, &mut |_| Ok(())).await?;
     finish(claimed, walk, &[StreamMark::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
     report::loaded(claimed.pipeline.settings.stream.as_str(), walk.rows, walk.bytes);
-    Ok(true)
+    Ok(())
 }
 
 /// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen
@@ -62,13 +59,12 @@ pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, marks: 
 }
 
 /// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `on_page` for each page.
-/// Returns false if the pipeline was told to stop first.
 pub(crate) async fn copy(
     claimed: &mut ClaimedLanes<'_>,
     walk: WalkId,
     store: &Arc<dyn Store>,
     on_page: &mut OnPage<'_>,
-) -> Result<bool> {
+) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint().clone();
     let mut unread = resumed(store.as_ref(), &frontier, walk).await?;
     claimed.pipeline.status.update(|status| {
@@ -93,7 +89,6 @@ pub(crate) async fn copy(
         let (range, batch) = match claimed.event(next).await? {
             Event::Ready(Some(page)) => page,
             Event::Ready(None) | Event::Poll => continue,
-            Event::Stop => return Ok(false),
         };
         let upto = batch.upto().clone();
         claimed.pipeline.status.update(|status| {
@@ -108,8 +103,7 @@ pub(crate) async fn copy(
             pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, upto));
         }
     }
-    claimed.flush().await?;
-    Ok(true)
+    claimed.flush().await
 }
 
 fn page(

@@ -50,7 +50,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use self::appender::{Appender, Request, Round};
@@ -103,6 +103,8 @@ pub struct Relay {
     source: Arc<dyn Source>,
     settings: RelaySettings,
     running: Mutex<Option<Running>>,
+    /// Notified by [`Relay::stop`]. A restart holds the lock of `running` while it waits for the source.
+    stopping: Notify,
     disk: OnceLock<Arc<dyn Disk>>,
     /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
     hub: std::sync::Mutex<Option<Arc<Hub>>>,
@@ -147,6 +149,7 @@ impl Relay {
             source,
             settings,
             running: Mutex::new(None),
+            stopping: Notify::new(),
             disk: OnceLock::new(),
             hub: Default::default(),
             cursor_lock: Arc::default(),
@@ -182,6 +185,9 @@ impl Relay {
     /// # Errors
     /// Why the journal could not be written.
     pub async fn stop(&self) -> Result<()> {
+        // Clear the hub first, so that no restart begins after the notification.
+        self.last_hub().take();
+        self.stopping.notify_waiters();
         let mut running = self.running.lock().await;
         self.last_hub().take();
         // Keep the lock, so that no caller opens the journal before it is closed.
@@ -330,13 +336,18 @@ impl Relay {
     /// Starts a new capture where the journal ends. `after` is the shared state of the capture that failed. Returns
     /// `None` if the relay was stopped or another capture has begun since.
     async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
+        let stopping = self.stopping.notified();
         let mut running = self.running.lock().await;
         let is_last = self.last_hub().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
         if !is_last || self.reap_capture(&mut running).await?.is_some() {
             return Ok(None);
         }
         let (writer, snapshot) = self.open().await?;
-        let tail = self.follow(&writer.reached()).await?;
+        let from = writer.reached();
+        let tail = tokio::select! {
+            () = stopping => return Ok(None),
+            tail = self.follow(&from) => tail?,
+        };
         let begun = self.begin(writer, snapshot, tail)?;
         Ok(Some(Arc::clone(&running.insert(begun).hub)))
     }

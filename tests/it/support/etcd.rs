@@ -610,6 +610,7 @@ pub struct Proxy {
     pub port: u16,
     sky: Arc<Sky>,
     target: Arc<Mutex<u16>>,
+    listener: TcpListener,
 }
 
 /// The state that all connections of a proxy share.
@@ -662,8 +663,9 @@ impl Proxy {
         let shared = Arc::clone(&sky);
         let target = Arc::new(Mutex::new(target));
         let aim = Arc::clone(&target);
+        let accepting = listener.try_clone().unwrap();
         std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
+            for client in accepting.incoming().flatten() {
                 // The lock makes a cut wait until this connection is listed.
                 let mut open = shared.open.lock().unwrap();
                 if shared.now() == Weather::Cut {
@@ -681,7 +683,7 @@ impl Proxy {
                 }
             }
         });
-        Self { port, sky, target }
+        Self { port, sky, target, listener }
     }
 
     /// Redirects the proxy to another port and closes open connections.
@@ -710,6 +712,23 @@ impl Proxy {
     /// Makes the proxy go silent when a client sends this text, and hold that request back.
     pub fn silent_at(&self, text: &'static str) {
         *self.sky.awaited.lock().unwrap() = Some(text);
+    }
+
+    /// Makes the kernel drop every packet that a client sends from now on, for good. Unlike with a silent proxy, no
+    /// connection opens and no byte is acknowledged.
+    pub fn drop_packets(&self) {
+        // `BPF_RET | BPF_K` with the value 0: keep no byte of the packet. See Linux's `networking/filter.rst`.
+        let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+        self.set(Weather::Silent);
+        socket2::SockRef::from(&self.listener).attach_filter(&drop_all).unwrap();
+        for sockets in self.sky.open.lock().unwrap().iter().filter_map(Weak::upgrade) {
+            socket2::SockRef::from(&sockets[0]).attach_filter(&drop_all).unwrap();
+        }
+    }
+
+    /// Whether a client has connected since the last cut, and the proxy still holds that connection.
+    pub fn has_client(&self) -> bool {
+        self.sky.open.lock().unwrap().iter().any(|sockets| sockets.strong_count() > 0)
     }
 
     /// Whether the proxy is silent.
