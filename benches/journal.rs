@@ -491,6 +491,7 @@ async fn engine(span: Span, total: u64) -> Duration {
         sink_store: Arc::new(EmptyStore),
         converter,
         guard: None,
+        demotion: None,
         replaced: None,
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),

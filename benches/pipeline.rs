@@ -85,6 +85,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
         sink_store: Arc::new(BenchSource::new(1, 8, 0, 1)),
         converter,
         guard: None,
+        demotion: None,
         replaced: None,
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),

@@ -15,6 +15,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::server::ParsedCertificate;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use uuid::Uuid;
 
 use crate::convert::Bodies;
 use crate::engine::diff::pages::Pages;
@@ -42,6 +43,9 @@ const PAGE_BYTES: usize = 1 << 20;
 pub struct Contents {
     /// The cluster's name; empty if the store has none.
     pub cluster: String,
+    /// An id that is derived from the cluster's `cluster_id`; `None` if the store has none.
+    #[serde(skip)]
+    pub id: Option<Uuid>,
     /// The certificate authorities of the cluster.
     pub authorities: Vec<Authority>,
     /// Number of items; `None` if they were not counted.
@@ -135,14 +139,19 @@ impl Contents {
                 pins: pins(&resource["spec"]["active_keys"]["tls"]),
                 keys: keys(&resource["spec"]["active_keys"]),
             }),
-            None => self.cluster = resource["spec"]["cluster_name"].as_str().unwrap_or_default().to_owned(),
+            None if row.key == NAME => {
+                let text = |key: &str| resource["spec"][key].as_str().filter(|text| !text.is_empty());
+                self.cluster = text("cluster_name").unwrap_or_default().to_owned();
+                self.id = text("cluster_id").map(|id| Uuid::new_v5(&Uuid::nil(), id.as_bytes()));
+            }
+            None => {}
         }
         Ok(())
     }
 
     fn add(mut self, other: Self) -> Self {
         if self.cluster.is_empty() {
-            self.cluster = other.cluster;
+            (self.cluster, self.id) = (other.cluster, other.id);
         }
         self.authorities.extend(other.authorities);
         self.items = self.items.into_iter().chain(other.items).reduce(|one, other| one + other);
@@ -176,9 +185,9 @@ pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: 
         scan(store, bodies, &ranges).await
     };
     let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
-    let Contents { cluster, authorities, .. } = needed?;
+    let Contents { cluster, id, authorities, .. } = needed?;
     let Contents { items, classes, .. } = all.unwrap_or_else(|_| Ok(Contents::default()))?;
-    Ok(Contents { cluster, authorities, items, classes })
+    Ok(Contents { cluster, id, authorities, items, classes })
 }
 
 async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Result<Contents> {

@@ -44,8 +44,8 @@ pub async fn copy(
     route.warn_of_unseen().await;
     pair::warn(&route, Vec::new()).await;
     let owner = ownership.owner().clone();
-    mark::end_earlier(&route, pipeline, &owner).await?;
-    let work = work::pipeline(&route, config, pipeline, owner, takeover, status, stop)?;
+    let demotion = Some(mark::demotion(&route, &owner)?);
+    let work = Work { demotion, ..work::pipeline(&route, config, pipeline, owner, takeover, status, stop)? };
     let Some(copied) = once(work, &route, pipeline).await? else { return Ok(None) };
     if copied.kept > 0 {
         tracing::warn!(

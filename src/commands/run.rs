@@ -24,7 +24,7 @@ use crate::commands::view::View;
 use crate::commands::{opposite, owner, pair, remote_head, stopping, wall_clock, work};
 use crate::config::Config;
 use crate::engine::diff::tally::Tally;
-use crate::engine::pipeline::RepairRequest;
+use crate::engine::pipeline::{Pipeline, RepairRequest};
 use crate::engine::status::{Shared, State};
 use crate::error::{Error, Fault, Result};
 use crate::source::{Fut, Source};
@@ -263,13 +263,14 @@ async fn run_pipeline(
     let (requests, mut repairs) = mpsc::channel(1);
     let control = Server::bind(&route.local)?;
     let owner = ownership.owner().clone();
-    mark::end_earlier(route, &config.pipelines[index], &owner).await.map_err(named)?;
+    let demotion = Some(mark::demotion(route, &owner)?);
     if inspect(route).await.map_err(named)?.is_none() {
         route.local.forget_complete();
         route.local.save_differences(None);
     }
     let (halt, halted) = watch::channel(false);
     let pipeline = work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;
+    let pipeline = Pipeline { demotion, ..pipeline };
     let (over, ended) = watch::channel(false);
     let source = Arc::clone(&pipeline.source);
     let serving = tokio::spawn(

@@ -61,6 +61,7 @@ pub(super) fn pipeline(
         sink_store: route.sink.followed.clone().ok_or_else(|| missing("store of the destination"))?,
         converter: sides.converter,
         guard: route.guard().map(Arc::new),
+        demotion: None,
         replaced: replaced(route, configured)?,
         clock: sides.clock,
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),

@@ -15,7 +15,7 @@ use crate::engine::status::Shared;
 use crate::error::Result;
 use crate::model::{Batch, Owner, Scope, StreamId, StreamRecord};
 use crate::sink::Sink;
-use crate::source::{AskIdentity, Source};
+use crate::source::{AskIdentity, Fut, Source};
 use crate::store::Store;
 use crate::timing::Timing;
 
@@ -62,6 +62,16 @@ pub trait Keep: Send + Sync {
     fn keep(&self, rows: &Batch, indices: &[usize]) -> Result<()>;
 }
 
+/// Records at the destination that it is a copy, and no longer the live store that an earlier promotion has made it.
+pub trait Demote: Send + Sync {
+    /// A session calls this when every check has passed, before it writes the first row. `resumes` says that the
+    /// session only continues to follow the source, which need not answer then.
+    ///
+    /// # Errors
+    /// When the destination does not answer. Transient, if the session must repeat its checks.
+    fn demote(&self, resumes: bool) -> Fut<'_, ()>;
+}
+
 /// The parts of a pipeline.
 pub struct Pipeline {
     /// Settings.
@@ -81,6 +91,8 @@ pub struct Pipeline {
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
     /// if the user allows such writes.
     pub guard: Option<Arc<Guard>>,
+    /// Ends an earlier promotion of the destination. `None` leaves it in force.
+    pub demotion: Option<Arc<dyn Demote>>,
     /// Saves the rows that a comparison overwrites or removes. Set only for a Teleport cluster with `snapshot: diff`.
     pub replaced: Option<Arc<dyn Keep>>,
     /// The clock.
@@ -97,6 +109,12 @@ impl Pipeline {
     /// Returns whether the operator allows driftless to replace the copy with what the source holds now.
     pub(crate) fn may_replace_copy(&self) -> bool {
         self.settings.replace_copy && !self.status.get().is_settled
+    }
+
+    /// Ends an earlier promotion of the destination; see [`Demote::demote`].
+    pub(crate) async fn demote(&self, resumes: bool) -> Result<()> {
+        let Some(demotion) = &self.demotion else { return Ok(()) };
+        demotion.demote(resumes).await
     }
 
     /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in

@@ -124,6 +124,7 @@ async fn run_phases(
         waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
         plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
     }
+    pipeline.demote(plan == Plan::Follow).await?;
     if let Plan::Load { generation } = plan {
         pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
         claimed.set_state(State::Snapshot, "copying all rows");

@@ -2,9 +2,11 @@
 //! writes to it.
 //!
 //! The mark is stored as an ordinary stream record under a reserved name, so every sink can store it. The record's
-//! scope holds the time and the result of the promotion. If the cluster later moves to another store, the mark *ends*,
-//! and the marked store can become a copy again. driftless also ignores a destination's mark if the source has a newer
-//! promotion.
+//! scope holds the time, the cluster and the result of the promotion. If the cluster later moves to another store, the
+//! mark *ends*, and the marked store can become a copy again. driftless also ignores a destination's mark if the source
+//! has a newer promotion of the same cluster.
+
+use uuid::Uuid;
 
 use crate::model::{Micros, Scope, StreamId, StreamRecord};
 
@@ -19,6 +21,9 @@ const LAYOUT: &str = "raw promoted";
 pub struct Promotion {
     /// When the destination was promoted.
     pub at: Micros,
+    /// The cluster that was promoted. For Teleport the id is derived from `cluster_id`. Other data gets a random id at
+    /// its first promotion, and its copies inherit that id. `None` if it is unknown.
+    pub cluster: Option<Uuid>,
     /// The result of `promote`, as JSON. Empty if the cluster has since moved to another store.
     pub receipt: String,
 }
@@ -26,8 +31,13 @@ pub struct Promotion {
 impl Promotion {
     /// Creates an ended mark, which lets driftless write to the store again. `at` is the time of the latest known
     /// promotion. Usually that promotion has moved the cluster to another store.
-    pub fn ended(at: Micros) -> Self {
-        Self { at, receipt: String::new() }
+    pub fn ended(at: Micros, cluster: Option<Uuid>) -> Self {
+        Self { at: at.max(1), cluster, receipt: String::new() }
+    }
+
+    /// Returns whether this promotion has moved the cluster away from the store with the mark `earlier`.
+    pub fn supersedes(&self, earlier: &Self) -> bool {
+        self.is_live() && self.at > earlier.at && self.cluster.is_some() && self.cluster == earlier.cluster
     }
 
     /// Returns whether the mark is still in force, which means that a cluster may be using the store.
@@ -44,13 +54,16 @@ impl Promotion {
 
     /// Encodes the mark as a [`Scope`], so that a sink can store it in the record of a stream.
     pub fn scope(&self) -> Scope {
-        Scope { layout: LAYOUT.into(), extent: format!("{}\n{}", self.at, self.receipt), lanes: 1 }
+        let cluster = self.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
+        Scope { layout: LAYOUT.into(), extent: format!("{}\n{cluster}\n{}", self.at, self.receipt), lanes: 1 }
     }
 
-    /// Reads the mark from its record. If the record's time cannot be parsed, `at` is 0, and the mark counts as live.
+    /// Reads the mark from its record. If the record cannot be parsed, `at` is 0, and the mark counts as live.
     pub fn of(record: &StreamRecord) -> Self {
-        let (at, receipt) = record.scope.extent.split_once('\n').unwrap_or_default();
-        Self { at: at.parse().unwrap_or_default(), receipt: receipt.to_owned() }
+        let [at, cluster, receipt] = record.scope.extent.splitn(3, '\n').collect::<Vec<_>>()[..] else {
+            return Self { at: 0, cluster: None, receipt: String::new() };
+        };
+        Self { at: at.parse().unwrap_or_default(), cluster: cluster.parse().ok(), receipt: receipt.to_owned() }
     }
 }
 
@@ -61,7 +74,8 @@ mod tests {
 
     #[test]
     fn mark_is_restored_from_its_record() {
-        let mark = Promotion { at: 1_775_044_800_000_000, receipt: "{\"items\":\n7}".into() };
+        let mark =
+            Promotion { at: 1_775_044_800_000_000, cluster: Some(Uuid::max()), receipt: "{\"items\":\n7}".into() };
         let (owner, scope) = (Owner("o".into()), mark.scope());
         let record = StreamRecord { format: 1, owner, scope, foreign: true, lanes: Vec::new() };
         assert_eq!(Promotion::of(&record), mark);

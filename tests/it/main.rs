@@ -71,6 +71,8 @@ mod pgwatch;
 mod preflight;
 #[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
 mod promote;
+#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
+mod promoted;
 mod prove;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod repair;

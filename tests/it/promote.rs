@@ -15,7 +15,7 @@ use crate::support::until::PATIENCE;
 
 const CLUSTER: &str = "example.com";
 
-fn item(key: &str, value: &Value) -> Item {
+pub fn item(key: &str, value: &Value) -> Item {
     Item { key: key.into(), value: Some(value.to_string().into_bytes()), expires: None, revision: REVISION.into() }
 }
 

@@ -393,6 +393,7 @@ impl Run {
             sink_store: Arc::from(self.sink.store()),
             converter: Arc::from(converter()),
             guard: None,
+            demotion: None,
             replaced: None,
             clock: Arc::new(self.machine.clock.clone()),
             host: self.machine.host(pid),

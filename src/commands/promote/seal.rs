@@ -58,12 +58,15 @@ pub async fn seal(
         failpoint::reach("promote-fenced");
     }
     let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
+    // The stores of the audit events belong to the same cluster.
+    let cluster = all.iter().find_map(|held| held.receipt.contents.id);
     for LockedCopy { route, ownership, receipt, .. } in all.iter_mut().filter(|held| !held.receipt.promoted) {
         receipt.promoted = true;
         receipt.seconds += begun.elapsed().as_secs_f64();
         let marked = Receipt { with: with.clone(), ..receipt.clone() };
         let written = serde_json::to_string(&marked).map_err(|_| Error::bug("cannot write the receipt"))?;
-        let warning = mark::set_live(route, ownership.owner(), written, receipt.source == Source::Answers).await?;
+        let (cluster, answers) = (receipt.contents.id.or(cluster), receipt.source == Source::Answers);
+        let warning = mark::set_live(route, ownership.owner(), written, cluster, answers).await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }

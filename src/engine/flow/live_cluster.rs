@@ -161,8 +161,8 @@ impl Guard {
         seen.unwritten = true;
     }
 
-    /// Returns the mark that `promote` has left at the destination, if there is one. Returns `None` if the source was
-    /// promoted later, because the cluster then runs on the source.
+    /// Returns the mark that `promote` has left at the destination, if there is one. Returns `None` if the same cluster
+    /// was promoted later on the source, because it then runs there.
     ///
     /// # Errors
     /// When the destination does not answer.
@@ -173,7 +173,7 @@ impl Guard {
                 here = source() => here,
                 () = self.clock.sleep(self.source_timeout) => Ok(None),
             };
-            if here.is_ok_and(|here| here.is_some_and(|here| here.is_live() && here.at > there.at)) {
+            if here.is_ok_and(|here| here.is_some_and(|here| here.supersedes(&there))) {
                 return Ok(None);
             }
         }
@@ -205,7 +205,7 @@ impl Guard {
         Ok(heartbeats.iter().map(|heartbeat| heartbeat.until - VALID).max().map(|at| at.min(self.clock.wall())))
     }
 
-    /// Fails if the destination was promoted, and the source has no later promotion.
+    /// Fails if the destination was promoted, and the source has no later promotion of the same cluster.
     ///
     /// # Errors
     /// Live, if it was promoted.

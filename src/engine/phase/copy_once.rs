@@ -74,6 +74,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     }
     waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
     let (store, one_moment) = snapshot::view(pipeline).await?;
+    pipeline.demote(false).await?;
     let walk = if resumes { last } else { begin(claimed, lanes, newest + 1, is_seeded).await? };
     // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
     let compares_all = resumes || is_seeded;

@@ -1,0 +1,91 @@
+//! A promoted store stays live until its own cluster moves on. No mistake of an operator ends that.
+
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::promote::{cluster_items, item};
+use crate::support::pg;
+use crate::support::program::Site;
+use crate::support::teleport::{PgDb, SqliteDb, now_us};
+use crate::support::until::PATIENCE;
+
+fn site(name: &str, src: &str, dst: &str, settings: &str) -> Site {
+    Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n{settings}"))
+}
+
+/// Copies `src` into `dst`, and promotes the copy while the source answers.
+fn moved(name: &str, src: &str, dst: &str) -> Site {
+    let site = site(name, src, dst, "");
+    site.done("clone", &[]);
+    site.done("promote", &[]);
+    site
+}
+
+/// Returns the promoted copy of a new cluster with this id, and the site that has promoted it.
+fn promoted(folder: &Path, id: &str) -> (SqliteDb, Site) {
+    let source = SqliteDb::create(folder.join(format!("{id}-old")), &cluster_items());
+    let name = json!({"kind": "cluster_name", "spec": {"cluster_name": "example.com", "cluster_id": id}});
+    source.put(&item("/cluster_configuration/name", &name));
+    let sink = SqliteDb::at(folder.join(id));
+    let site = moved(id, &source.yaml(), &sink.yaml());
+    (sink, site)
+}
+
+#[test]
+fn the_promotion_of_another_cluster_ends_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((ours, home), (theirs, _site)) = (promoted(folder.path(), "ours"), promoted(folder.path(), "theirs"));
+    let before = ours.dump(now_us());
+    for settings in ["", "snapshot: diff\n", "force: true\nprune: true\n"] {
+        let mistake = site("mistake", &theirs.yaml(), &ours.yaml(), settings);
+        for verb in ["clone", "run"] {
+            assert_eq!(mistake.start(verb, &[]).ended(PATIENCE).code(), Some(2), "{}", mistake.log());
+            assert_eq!(home.run("gate", &[]).code, Some(0), "{verb} with {settings:?}: {}", mistake.log());
+        }
+        assert!(mistake.log().contains("it was promoted at"), "{}", mistake.log());
+    }
+    assert!(ours.dump(now_us()) == before);
+}
+
+#[test]
+fn leave_to_overwrite_ends_a_promotion_only_if_no_check_refuses() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((ours, home), (theirs, _site)) = (promoted(folder.path(), "ours"), promoted(folder.path(), "theirs"));
+    let empty = SqliteDb::create(folder.path().join("empty"), &[]);
+    for (source, settings) in [(&theirs, ""), (&theirs, "snapshot: diff\n"), (&empty, "snapshot: diff\n")] {
+        let mistake = site("mistake", &source.yaml(), &ours.yaml(), settings);
+        let ended = mistake.start("clone", &["--overwrite-live-cluster"]).ended(PATIENCE);
+        assert_eq!(ended.code(), Some(2), "{}", mistake.log());
+        assert_eq!(home.run("gate", &[]).code, Some(0), "{settings:?}: {}", mistake.log());
+    }
+    site("meant", &theirs.yaml(), &ours.yaml(), "force: true\n").done("clone", &["--overwrite-live-cluster"]);
+    assert_eq!(home.run("gate", &[]).code, Some(1));
+}
+
+/// Tables have no `cluster_id`, so only the marks tell which promotions belong together.
+#[test]
+fn promoted_tables_yield_only_to_their_own_copy() {
+    let [first, live, next, other, foreign] =
+        ["first", "live", "next", "other", "foreign"].map(|hint| PgDb::empty(pg::primary(), hint));
+    let dst = |db: &PgDb| format!("{{ type: postgresql, conn_string: {:?}, layout: raw }}", db.url());
+    let src = |db: &PgDb| dst(db).replace(" }", ", tables: [public.t] }");
+    first.run("create table t (id int primary key); insert into t values (1)");
+    other.run("create table t (id int primary key); insert into t values (2)");
+    let home = moved("tables-home", &src(&first), &dst(&live));
+    moved("tables-foreign", &src(&other), &dst(&foreign));
+    let refused = site("mistake", &src(&foreign), &dst(&live), "force: true\n").run("clone", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("it was promoted at"), "{}", refused.stderr);
+    assert_eq!((home.run("gate", &[]).code, &*live.run("select id from t")), (Some(0), "1"));
+
+    // The live store is lost while its copy is promoted, so its mark stays. The copy's later mark ends it.
+    let onward = site("tables-onward", &src(&live), &dst(&next), "");
+    onward.done("clone", &[]);
+    let allow = |is_allowed: bool| other.run(&format!("alter database {} allow_connections {is_allowed}", live.name));
+    allow(false);
+    assert_eq!(onward.done("promote", &["--source-lost"])["source"], "lost");
+    allow(true);
+    next.run("insert into t values (3)");
+    site("tables-back", &src(&next), &dst(&live), "force: true\n").done("clone", &[]);
+    assert_eq!((home.run("gate", &[]).code, &*live.run("select id from t order by id")), (Some(1), "1\n3"));
+}
