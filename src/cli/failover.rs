@@ -5,7 +5,6 @@ use std::fs::{File, Permissions};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 
 use futures_util::future::{join_all, try_join_all};
@@ -13,7 +12,7 @@ use serde_json::json;
 
 #[cfg(feature = "sqlite")]
 use crate::cli::args::Drill;
-use crate::cli::args::{Gate, Promote, Target};
+use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, number};
 #[cfg(feature = "sqlite")]
@@ -25,15 +24,13 @@ use crate::commands::drill::{self, Program, Rehearsal};
 use crate::commands::objects::{ObjectRoute, once};
 use crate::commands::promote::{self, Confirmed, Receipt, Source};
 use crate::commands::route::Route;
-use crate::config::{self, Config};
+use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::model::Layout;
 
-pub(super) async fn promote(mut config: Config, options: &Promote, printer: Printer) -> Result<Exit> {
-    if !options.dry_run {
-        switch_to_pipeline_user(&config)?;
-    }
-    refuse_conflicts(&config, &options.target).await?;
+/// Promotes the pipelines of `config`. `all` also has those that the user has not chosen.
+pub(super) async fn promote(mut config: Config, all: &Config, options: &Promote, printer: Printer) -> Result<Exit> {
+    refuse_conflicts(&config, all).await?;
     let objects = config.object_pipelines.iter().map(|pipeline| ObjectRoute::open(&config, pipeline));
     let objects = objects.collect::<Result<Vec<_>>>()?;
     tracing::info!("asking both sides; a silent source takes {} s", config.timing.limits.answer.as_secs_f64());
@@ -103,26 +100,13 @@ async fn promote_objects(
     Ok(())
 }
 
-/// If the command runs as root, restarts it as the user who runs the pipelines. Otherwise root would create files in
-/// `state_dir` that this user cannot open.
-fn switch_to_pipeline_user(config: &Config) -> Result<()> {
-    let folders = config.names().into_iter().map(|name| config.state_dir.join(name));
-    let owner = folders.filter_map(|folder| folder.metadata().ok()).find(|folder| folder.uid() != 0);
-    let Some(owner) = owner.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
-    let failed = |error| Error::config(format!("cannot run this command as user {}", owner.uid())).because(error);
-    let program = std::env::current_exe().map_err(failed)?;
-    let mut again = std::process::Command::new(program);
-    Err(failed(again.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid()).exec()))
-}
-
 /// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline
 /// shares its destination with a pipeline that was not chosen.
-async fn refuse_conflicts(config: &Config, target: &Target) -> Result<()> {
+async fn refuse_conflicts(config: &Config, all: &Config) -> Result<()> {
     promote::refuse_two_copies_of_a_cluster(config)?;
     let place = |route: &Route| (route.sink.describe().to_owned(), route.sink.promotion_stream());
-    let all = config::load(&target.config)?;
     for other in all.pipelines.iter().filter(|other| !config.pipelines.iter().any(|one| one.name == other.name)) {
-        let there = Route::open(&all, other)?;
+        let there = Route::open(all, other)?;
         for one in &config.pipelines {
             let refused = |why: &str| Err(Error::config(format!("cannot promote {}: {} {why}", one.name, other.name)));
             if place(&Route::open(config, one)?) == place(&there) {
@@ -155,7 +139,6 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
 
 #[cfg(feature = "sqlite")]
 pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) -> Result<Exit> {
-    switch_to_pipeline_user(config)?;
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
     let program = Program { teleport: &options.teleport, license: options.license.as_deref() };
     let mut exit = Exit::Done;
@@ -217,7 +200,8 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
     }
 }
 
-pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) -> Result<Exit> {
+/// Prints `text`, the reversed configuration, if every destination is the live store.
+pub(super) async fn reverse(config: &Config, text: Result<String>, printer: Printer) -> Result<Exit> {
     for pipeline in &config.pipelines {
         // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
         if promote::mark::read(&Route::open(config, pipeline)?).await?.is_none() {
@@ -228,14 +212,12 @@ pub(super) async fn reverse(target: &Target, config: &Config, printer: Printer) 
             )));
         }
     }
-    let text = commands::reverse::reverse(&target.config, &target.pipelines)?;
-    protect_like(&target.config);
-    printer.text(&text).map(|()| Exit::Done)
+    printer.text(&text?).map(|()| Exit::Done)
 }
 
 /// If stdout is redirected to a file, gives that file the owner and the mode of the configuration file `original`. The
 /// output of `reverse` needs this protection, because it contains the same passwords as `original`.
-fn protect_like(original: &Path) {
+pub(super) fn protect_like(original: &Path) {
     let output = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
     let (Ok(output), Ok(original)) = (output, original.metadata()) else { return };
     if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {

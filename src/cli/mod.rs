@@ -20,6 +20,7 @@ mod past;
 pub mod print;
 pub mod progress;
 pub mod signals;
+mod user;
 mod watch;
 mod work;
 
@@ -27,13 +28,15 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use clap::Parser as _;
+use rustix::process::geteuid;
 
 use crate::commands;
+use crate::commands::local::Local;
 use crate::config::{self, Config};
 use crate::error::{Error, Result};
 use crate::model::{Level, Slice};
 use crate::telemetry::{self, Format};
-use args::{Cli, Command, LogFormat, Output, Overwrite, Target};
+use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 pub use exit::Exit;
 use print::Printer;
 use watch::Screen;
@@ -55,7 +58,11 @@ pub fn main() -> Exit {
     exit::install_panic_hook(output.json);
     start_logs(output);
     keep_memory_private();
-    let done = block_on(run(&command, Printer { json: output.json }));
+    let started_as = geteuid();
+    let done = run(&command, Printer { json: output.json });
+    if geteuid() != started_as && !matches!(done, Ok(Exit::Done)) {
+        tracing::info!("this command ran as {}, who owns the files in `state_dir`", user::name(geteuid().as_raw()));
+    }
     done.unwrap_or_else(|error| exit::report(&error, output.json))
 }
 
@@ -82,43 +89,59 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
     done
 }
 
-async fn run(command: &Command, printer: Printer) -> Result<Exit> {
+/// Runs a command. [`load`] may change the user, so it must come before [`block_on`].
+fn run(command: &Command, printer: Printer) -> Result<Exit> {
+    let to_write = |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy);
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(status) => watch(&load(&status.target)?, status.watch, printer).await,
-        Command::Check(options) => check(&load(&options.target)?, options.print_iam, printer).await,
-        Command::Promote(options) => failover::promote(refuse_topics(load(&options.target)?)?, options, printer).await,
+        Command::Status(status) => block_on(watch(&load(&status.target)?, status.watch, printer)),
+        Command::Check(options) => block_on(check(&load(&options.target)?, options.print_iam, printer)),
+        Command::Promote(options) => {
+            let all = read(&options.target)?;
+            let chosen = refuse_topics(enter(all.clone(), &options.target)?)?;
+            block_on(failover::promote(chosen, &all, options, printer))
+        }
         #[cfg(feature = "sqlite")]
         Command::Drill(options) => {
-            failover::drill(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
+            block_on(failover::drill(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer))
         }
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config("cannot run a drill: this build lacks the feature `sqlite`")),
         Command::Gate(options) => {
-            failover::gate(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer).await
+            block_on(failover::gate(&require_rows(refuse_topics(load(&options.target)?)?)?, options, printer))
         }
-        Command::Reverse(target) => failover::reverse(target, &refuse_topics(load(target)?)?, printer).await,
-        Command::Forget(target) => failover::forget(&load(target)?, printer).await,
-        Command::DropSlot(target) => {
-            let dropped =
-                commands::drop_slot::drop_slot(&require_rows(load(target)?)?, !target.pipelines.is_empty()).await?;
-            dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
-            Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
+        Command::Reverse(target) => {
+            // Only root may be able to read the file, and to hand the output to the file's owner.
+            let (all, text) = (read(target)?, commands::reverse::reverse(&target.config, &target.pipelines));
+            failover::protect_like(&target.config);
+            block_on(failover::reverse(&refuse_topics(enter(all, target)?)?, text, printer))
         }
+        Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
+        Command::DropSlot(target) => block_on(drop_slot(&require_rows(load(target)?)?, target, printer)),
         Command::Capture(target) => {
-            commands::capture::capture(&require_rows(load(target)?)?, &signals::listen()?).await.map(|()| Exit::Done)
+            let config = require_rows(load(target)?)?;
+            block_on(async { commands::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
         }
-        Command::Run(options) => work::run(options, printer).await,
-        Command::Clone(options) => work::clone(options, printer).await,
+        Command::Run(options) => block_on(work::run(to_write(options)?, options, printer)),
+        Command::Clone(options) => block_on(work::clone(to_write(options)?, options, printer)),
         #[cfg(feature = "journal")]
-        Command::Replay(options) => past::replay(options, printer).await,
+        Command::Replay(options) => {
+            let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+            block_on(past::replay(config, options, printer))
+        }
         #[cfg(feature = "journal")]
-        Command::Restore(options) => past::restore(options, printer).await,
+        Command::Restore(options) => {
+            let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+            block_on(past::restore(config, options, printer))
+        }
         #[cfg(not(feature = "journal"))]
         Command::Replay(_) | Command::Restore(_) => {
             Err(Error::config("cannot restore or replay: this build of driftless lacks the feature `journal`"))
         }
-        Command::Verify(options) => work::compare(options, printer).await,
+        Command::Verify(options) => {
+            let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+            block_on(work::compare(config, options, printer))
+        }
         #[cfg(feature = "journal")]
         Command::Journal(what) => journal::run(what, printer),
         #[cfg(not(feature = "journal"))]
@@ -126,10 +149,16 @@ async fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]
-        Command::Demo(options) => demo::run(options, printer).await,
+        Command::Demo(options) => block_on(demo::run(options, printer)),
         #[cfg(not(feature = "sqlite"))]
         Command::Demo(_) => Err(Error::config("cannot run the demo: this build lacks the feature `sqlite`")),
     }
+}
+
+async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
+    let dropped = commands::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
+    dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
+    Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
@@ -199,12 +228,22 @@ fn refuse_topics(config: Config) -> Result<Config> {
     }
 }
 
-/// Reads the configuration, and keeps only the pipelines that the user has chosen.
+/// Calls [`read`] and [`enter`].
 fn load(target: &Target) -> Result<Config> {
-    let mut config = config::load(&target.config)?;
+    enter(read(target)?, target)
+}
+
+/// Reads the configuration of all pipelines.
+fn read(target: &Target) -> Result<Config> {
+    let config = config::load(&target.config)?;
     for note in &config.notes {
         tracing::info!("{note}");
     }
+    Ok(config)
+}
+
+/// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
+fn enter(mut config: Config, target: &Target) -> Result<Config> {
     for name in &target.pipelines {
         let known = config.names();
         if !known.iter().any(|known| Slice::pipeline(known) == name) {
@@ -220,5 +259,13 @@ fn load(target: &Target) -> Result<Config> {
         config.pipelines.retain(|pipeline| target.pipelines.iter().any(|name| name == Slice::pipeline(&pipeline.name)));
         config.object_pipelines.retain(|pipeline| target.pipelines.contains(&pipeline.name));
     }
+    // A pipeline may read the journal in the folder of another one.
+    let shared = config.pipelines.iter().flat_map(|pipeline| &pipeline.shares).map(String::as_str);
+    let names = config.names().into_iter().chain(shared);
+    let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
+    user::become_owner(&config.state_dir, &folders, &target.config)?;
+    // A change of the user resets this setting.
+    keep_memory_private();
+    folders.iter().try_for_each(Local::refuse_links)?;
     Ok(config)
 }

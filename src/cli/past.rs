@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, number};
-use crate::cli::{load_to_write, progress, require_rows, signals};
+use crate::cli::{progress, signals};
 use crate::commands::journal::Bound;
 use crate::commands::outcome::{PlannedChanges, Replayed, Restored};
 use crate::commands::replay::{self, ReplayOptions, dry_run};
@@ -17,8 +17,7 @@ use crate::config::{Config, Pipeline};
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
 
-pub(super) async fn replay(options: &Replay, printer: Printer) -> Result<Exit> {
-    let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
         from: options.from.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
@@ -41,8 +40,7 @@ pub(super) async fn replay(options: &Replay, printer: Printer) -> Result<Exit> {
     .await
 }
 
-pub(super) async fn restore(options: &Restore, printer: Printer) -> Result<Exit> {
-    let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
+pub(super) async fn restore(config: Config, options: &Restore, printer: Printer) -> Result<Exit> {
     let at: Bound = options.at.parse()?;
     let stop = signals::listen()?;
     each(&config, "restore", printer, restored, |pipeline, status| {

@@ -9,12 +9,13 @@ use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
 use crate::cli::http::{Dashboard, Server};
 use crate::cli::print::Printer;
-use crate::cli::{load_to_write, progress, signals};
+use crate::cli::{progress, signals};
 use crate::commands::copy::copy;
 use crate::commands::objects::{ObjectRoute, once};
 use crate::commands::outcome::Verified;
 use crate::commands::run::Pipelines;
 use crate::commands::verify::{Sample, verify};
+use crate::config::Config;
 use crate::engine::diff::compare::Difference;
 use crate::engine::status::Shared;
 use crate::error::{Error, Result};
@@ -22,8 +23,7 @@ use crate::model;
 use crate::telemetry;
 use crate::telemetry::waits::of_stream;
 
-pub(super) async fn run(options: &Follow, printer: Printer) -> Result<Exit> {
-    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
     let work = Pipelines::open(&config, &[])?;
     let stopped = signals::listen()?;
     let shown: Vec<Shared> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
@@ -47,8 +47,7 @@ pub(super) async fn run(options: &Follow, printer: Printer) -> Result<Exit> {
     progress::during(shown, !printer.json, running).await.map(|()| Exit::Done)
 }
 
-pub(super) async fn clone(options: &Follow, printer: Printer) -> Result<Exit> {
-    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
     let mut stopped = signals::listen()?;
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     Pipelines::open(&config, &[])?;
@@ -78,8 +77,7 @@ fn interrupted(name: &str) -> Error {
 }
 
 /// Runs the command `verify`.
-pub(super) async fn compare(options: &Verify, printer: Printer) -> Result<Exit> {
-    let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
+pub(super) async fn compare(config: Config, options: &Verify, printer: Printer) -> Result<Exit> {
     let mut exit = Exit::Done;
     let mut print = |verified: Verified, samples: Vec<(&str, String)>| {
         samples.iter().take(options.show).try_for_each(|(what, key)| printer.difference(what, key))?;

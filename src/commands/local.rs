@@ -4,12 +4,12 @@
 //! the stream. If the id is lost, the next start waits ten seconds for the old claim to expire. The stream's checkpoint
 //! is not here: it is in the destination, beside the data.
 
-use std::fs::{File, TryLockError};
-use std::io::Write as _;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::Access;
+use rustix::fs::{Access, OFlags};
 
 use crate::error::{Error, Fault, Result, is_full};
 use crate::model::Micros;
@@ -39,11 +39,28 @@ impl Local {
         Self(state_dir.join(stream))
     }
 
+    /// Fails if the directory, or an entry in it, is a symbolic link. driftless creates none there.
+    ///
+    /// # Errors
+    /// Config, with the name of the link.
+    pub fn refuse_links(&self) -> Result<()> {
+        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+        let Some(link) = std::iter::once(self.0.clone()).chain(entries).find(|path| path.is_symlink()) else {
+            return Ok(());
+        };
+        Err(Error::config(format!(
+            "cannot use {}: it is a symbolic link, and driftless follows none below `state_dir`; remove the link. To \
+             keep the state on another disk, change `state_dir`",
+            link.display()
+        )))
+    }
+
     /// Creates the directory with mode 0700. If it exists, takes away the rights of other users.
     ///
     /// # Errors
     /// Config, with the name of the directory.
     pub fn make(&self) -> Result<()> {
+        self.refuse_links()?;
         let wrong = |error: std::io::Error| self.refused(error.kind());
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
         // Only the stream's own directory: `state_dir` itself may be shared with other users.
@@ -85,6 +102,12 @@ impl Local {
         &self.0
     }
 
+    /// Returns the contents of the stream's file `name`, if it can be read.
+    pub fn read(&self, name: &str) -> Option<String> {
+        let mut text = String::new();
+        no_follow().open(self.file(name)).ok()?.read_to_string(&mut text).ok().map(|_| text)
+    }
+
     /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
     fn write(&self, name: &str, text: &str) {
         if let Ok(mut file) = self.open(name) {
@@ -100,7 +123,7 @@ impl Local {
 
     /// Returns the text that [`Local::save_end_reason`] saved last. Empty if there is none.
     pub fn end_reason(&self) -> String {
-        std::fs::read_to_string(self.file(ENDED)).unwrap_or_default()
+        self.read(ENDED).unwrap_or_default()
     }
 
     /// Saves a sentence about the differences that a comparison found. `None` removes the saved sentence.
@@ -113,7 +136,7 @@ impl Local {
 
     /// Returns the sentence that [`Local::save_differences`] saved last.
     pub fn differences(&self) -> Option<String> {
-        std::fs::read_to_string(self.file(DIFFERED)).ok()
+        self.read(DIFFERED)
     }
 
     /// Saves the time up to which the copy is complete.
@@ -123,7 +146,7 @@ impl Local {
 
     /// Returns the time that [`Local::save_complete`] saved last.
     pub fn complete(&self) -> Option<Micros> {
-        std::fs::read_to_string(self.file(COMPLETE)).ok()?.parse().ok()
+        self.read(COMPLETE)?.parse().ok()
     }
 
     /// Removes the time that [`Local::save_complete`] saved. Call it when the copy starts over.
@@ -139,7 +162,7 @@ impl Local {
 
     /// Returns the name that [`Local::save_cursor`] saved last.
     pub fn cursor(&self) -> String {
-        std::fs::read_to_string(self.file(CURSOR)).unwrap_or_default()
+        self.read(CURSOR).unwrap_or_default()
     }
 
     /// Saves the names of both sides once driftless has connected to them; see
@@ -150,7 +173,7 @@ impl Local {
 
     /// Returns the text that [`Local::save_sides`] saved last. Empty if there is none.
     pub fn sides(&self) -> String {
-        std::fs::read_to_string(self.file(SIDES)).unwrap_or_default()
+        self.read(SIDES).unwrap_or_default()
     }
 
     /// Locks the journal in this directory, which keeps other processes from writing it. Returns `None` if there is no
@@ -159,7 +182,7 @@ impl Local {
     /// # Errors
     /// `WouldBlock`, while a process writes the journal.
     pub fn lock_journal(&self) -> std::result::Result<Option<File>, TryLockError> {
-        let Ok(lock) = File::open(self.file("journal/lock")) else { return Ok(None) };
+        let Ok(lock) = no_follow().open(self.file("journal/lock")) else { return Ok(None) };
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => Err(TryLockError::WouldBlock),
             _ => Ok(Some(lock)),
@@ -172,13 +195,18 @@ impl Local {
     /// Config, with the name of the file.
     pub fn open(&self, name: &str) -> Result<std::fs::File> {
         let path = self.file(name);
-        let mut options = std::fs::OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        options.open(&path).map_err(|error| {
+        no_follow().write(true).create(true).truncate(false).mode(0o600).open(&path).map_err(|error| {
             let why = error.kind();
             refused(format!("cannot open {}: {why}; choose another `state_dir`", path.display()), why)
         })
     }
+}
+
+/// Returns options that open a file for reading, unless it is a symbolic link.
+fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
 }
 
 /// Returns the error for a file or directory that cannot be created. It is transient if the disk is full.

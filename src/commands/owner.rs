@@ -86,7 +86,7 @@ pub(super) fn claims(stream: &StreamId, record: &StreamRecord, owner: &Owner) ->
 /// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an
 /// owner.
 pub fn peek(local: &Local) -> Option<Owner> {
-    let text = std::fs::read_to_string(local.file("owner")).ok()?;
+    let text = local.read("owner")?;
     text.trim().parse().ok().map(named)
 }
 

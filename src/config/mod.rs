@@ -24,7 +24,7 @@ use crate::yaml::tree::{self, Value};
 use crate::yaml::{Context, Environment, Process, Section, expand};
 
 /// The contents of a configuration file. A few fields come from the command line.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Config {
     /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
     pub pipelines: Vec<Pipeline>,

@@ -5,21 +5,22 @@
 //! its listings are unsorted, and it cannot resume an upload.
 
 use std::collections::{BinaryHeap, HashSet};
-use std::fs::{self, File, Metadata, OpenOptions};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use rustix::fs::{Access, CWD, OFlags, RenameFlags};
+use rustix::fs::{Access, OFlags};
 use uuid::Uuid;
 
 use crate::error::{Error, Fault, Result};
 use crate::model::Finding;
+use crate::objects::entry::Entry;
 use crate::objects::layout::{LINK, Layout, UNFINISHED};
 use crate::objects::store::{Object, Objects, Upload};
 use crate::source::Fut;
@@ -46,17 +47,17 @@ impl Folder {
         Self { root: root.to_owned(), layout, settle }
     }
 
-    /// Calls `work` with the path of `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
+    /// Calls `work` with `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
     pub(super) fn blocking<T: Send + 'static>(
         &self,
         verb: &str,
         name: &str,
-        work: impl FnOnce(&Self, &Path) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&Self, &str) -> io::Result<T> + Send + 'static,
     ) -> Fut<'static, T> {
-        let (folder, path) = (self.clone(), if name.is_empty() { self.root.clone() } else { self.root.join(name) });
-        let attempt = format!("{verb} {}", path.display());
+        let path = if name.is_empty() { self.root.clone() } else { self.root.join(name) };
+        let (folder, name, attempt) = (self.clone(), name.to_owned(), format!("{verb} {}", path.display()));
         Box::pin(async move {
-            let done = tokio::task::spawn_blocking(move || work(&folder, &path)).await;
+            let done = tokio::task::spawn_blocking(move || work(&folder, &name)).await;
             done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?.map_err(|error| {
                 let (fault, advice) = match error.kind() {
                     ErrorKind::NotFound | ErrorKind::NotADirectory => (Fault::Refused, "; check `uri`"),
@@ -122,9 +123,14 @@ impl Folder {
         sessions.map(|session| format!("{}.tar", session.file_name().to_string_lossy())).collect()
     }
 
-    /// Returns the path of an unfinished file.
-    fn unfinished(&self, id: &str) -> PathBuf {
-        self.root.join(UNFINISHED).join(id)
+    /// Opens the object `name` for reading.
+    pub(super) fn open(&self, name: &str) -> io::Result<File> {
+        Entry::find(&self.root, name)?.open(OFlags::RDONLY)
+    }
+
+    /// Finds an unfinished file.
+    pub(super) fn unfinished(&self, id: &str) -> io::Result<Entry> {
+        Entry::find(&self.root, &format!("{UNFINISHED}/{id}"))
     }
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
@@ -138,37 +144,20 @@ impl Folder {
     fn begin_file(&self) -> io::Result<(String, File)> {
         self.require_made()?;
         let id = Uuid::new_v4().to_string();
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o640).open(self.unfinished(&id))?;
+        let file = self.unfinished(&id)?.open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         Ok((id, file))
     }
 
-    /// Renames an unfinished file to `path`, unless `path` exists. Returns whether it renamed the file.
-    fn publish(&self, id: &str, path: &Path) -> io::Result<bool> {
-        let unfinished = self.unfinished(id);
-        path.parent().map_or(Ok(()), make_folder)?;
-        let named = match rustix::fs::renameat_with(CWD, &unfinished, CWD, path, RenameFlags::NOREPLACE) {
-            // NFS does not support `NOREPLACE`, but a hard link also fails if the name exists.
-            Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => fs::hard_link(&unfinished, path),
-            renamed => renamed.map_err(io::Error::from),
-        };
-        drop(fs::remove_file(unfinished));
+    /// Renames an unfinished file to `name`, unless that exists. Returns whether it renamed the file.
+    fn publish(&self, id: &str, name: &str) -> io::Result<bool> {
+        let unfinished = self.unfinished(id)?;
+        let named = unfinished.publish(&Entry::make(&self.root, name)?);
+        drop(unfinished.remove());
         match named {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
             named => named.map(|()| true),
         }
     }
-}
-
-/// Creates a folder and its parents, with no access for other users.
-pub(super) fn make_folder(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o750).create(path)
-}
-
-/// Returns options that refuse to open a symbolic link.
-pub(super) fn no_follow() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-    options
 }
 
 /// Reads exactly these bytes of a file.
@@ -205,8 +194,8 @@ impl Objects for Folder {
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
         let listed = object.tag.clone();
         let settle = self.settle;
-        self.blocking("read", &object.name, move |_, path| {
-            let file = no_follow().open(path).map_err(|error| gone(error, "the file is gone"))?;
+        self.blocking("read", &object.name, move |folder, name| {
+            let file = folder.open(name).map_err(|error| gone(error, "the file is gone"))?;
             if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < settle) {
                 std::thread::sleep(settle - age);
             }
@@ -219,11 +208,11 @@ impl Objects for Folder {
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Fut<'a, bool> {
-        self.blocking("create", name, move |folder, path| {
+        self.blocking("create", name, move |folder, name| {
             let (id, file) = folder.begin_file()?;
             let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
-            let published = written.and_then(|()| folder.publish(&id, path));
-            published.inspect_err(|_| drop(fs::remove_file(folder.unfinished(&id))))
+            let published = written.and_then(|()| folder.publish(&id, name));
+            published.inspect_err(|_| drop(folder.unfinished(&id).and_then(|file| file.remove())))
         })
     }
 
@@ -234,7 +223,7 @@ impl Objects for Folder {
     fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
-            let file = no_follow().write(true).open(folder.unfinished(&id));
+            let file = folder.unfinished(&id).and_then(|file| file.open(OFlags::WRONLY));
             let file = file.map_err(|error| gone(error, "the partly written file is gone"))?;
             file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
         })
@@ -242,12 +231,12 @@ impl Objects for Folder {
 
     fn complete<'a>(&'a self, upload: &'a Upload, _: Vec<String>) -> Fut<'a, bool> {
         let id = upload.id.clone();
-        self.blocking("create", &upload.name, move |folder, path| folder.publish(&id, path))
+        self.blocking("create", &upload.name, move |folder, name| folder.publish(&id, name))
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
         let id = upload.id.clone();
-        self.blocking("remove the parts of", &upload.name, move |folder, _| fs::remove_file(folder.unfinished(&id)))
+        self.blocking("remove the parts of", &upload.name, move |folder, _| folder.unfinished(&id)?.remove())
     }
 
     fn verifies_uploads(&self) -> bool {
@@ -255,22 +244,24 @@ impl Objects for Folder {
     }
 
     fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        self.blocking("remove", name, |_, path| fs::remove_file(path))
+        self.blocking("remove", name, |folder, name| Entry::find(&folder.root, name)?.remove())
     }
 
     fn exists(&self) -> Fut<'_, bool> {
-        self.blocking("open", "", |_, path| path.try_exists())
+        self.blocking("open", "", |folder, _| folder.root.try_exists())
     }
 
     fn make(&self) -> Fut<'_, ()> {
-        self.blocking("create", UNFINISHED, |_, path| {
-            make_folder(path)?;
-            fs::read_dir(path)?.flatten().filter(is_abandoned).try_for_each(|entry| fs::remove_file(entry.path()))
+        self.blocking("create", UNFINISHED, |folder, name| {
+            Entry::make(&folder.root, &format!("{name}/"))?;
+            let mut abandoned = fs::read_dir(folder.root.join(name))?.flatten().filter(is_abandoned);
+            abandoned.try_for_each(|entry| folder.unfinished(&entry.file_name().to_string_lossy())?.remove())
         })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
-        self.blocking("write to", "", |_, path| {
+        self.blocking("write to", "", |folder, _| {
+            let path = folder.root.as_path();
             let nearest = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
             rustix::fs::access(nearest.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
             Ok(Vec::from_iter((nearest != path).then(|| Finding::note(format!("`run` creates {}", path.display())))))
@@ -287,7 +278,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut names: Vec<String> = (0..PAGE + 7).map(|n| format!("{}{n}", ["a/", "a-", "b/c/"][n % 3])).collect();
         for name in &names {
-            make_folder(dir.path().join(name).parent().unwrap()).unwrap();
+            fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
             File::create(dir.path().join(name)).unwrap();
         }
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();

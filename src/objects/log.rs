@@ -9,17 +9,18 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
+use rustix::fs::OFlags;
 
 use crate::error::Result;
 use crate::model::Event;
-use crate::objects::folder::{Folder, make_folder, no_follow, read_range};
-use crate::objects::layout::{LINK, UNFINISHED};
+use crate::objects::entry::Entry;
+use crate::objects::folder::{Folder, read_range};
+use crate::objects::layout::LINK;
 use crate::objects::pass::Tally;
 use crate::objects::store::{Object, Objects as _};
 
@@ -72,7 +73,7 @@ impl Logs {
     }
 
     async fn open(&self, file: &Object) -> Result<Arc<File>> {
-        self.source.blocking("read", &file.name, |_, path| no_follow().open(path).map(Arc::new)).await
+        self.source.blocking("read", &file.name, |source, name| source.open(name).map(Arc::new)).await
     }
 
     /// Appends all new whole lines to the copies, and passes those lines to `appended`.
@@ -94,14 +95,14 @@ impl Logs {
             }
         }
         let source = self.source.root.clone();
-        first.and(self.sink.blocking("create", LINK, move |sink, _| link(&source, &files, &sink.root)).await)
+        first.and(self.sink.blocking("create", LINK, move |sink, _| link(&source, &files, sink)).await)
     }
 
     async fn follow(&mut self, file: &Object, tally: &mut Tally, appended: &(dyn Fn(&[u8]) + Sync)) -> Result<()> {
         let (source, mut fork, mut has_grown) = (self.open(file).await?, 0, false);
         while fork < MAX_FORKS {
             let (source, size, name) = (Arc::clone(&source), file.size, copy_name(file, fork));
-            match self.sink.blocking("append to", &name, move |_, to| append(&source, size, to)).await? {
+            match self.sink.blocking("append to", &name, move |sink, to| append(&source, size, sink, to)).await? {
                 Step::Append(lines) => {
                     appended(&lines);
                     has_grown = true;
@@ -129,7 +130,7 @@ impl Logs {
             let (source, begun, mut fork) = (self.open(&file).await?, Instant::now(), 0);
             loop {
                 let (source, size, name) = (Arc::clone(&source), file.size, copy_name(&file, fork));
-                match self.sink.blocking("read", &name, move |_, to| compare(&source, size, to)).await? {
+                match self.sink.blocking("read", &name, move |sink, to| compare(&source, size, sink, to)).await? {
                     Step::Forked => fork += 1,
                     Step::Append(_) if begun.elapsed() < lag => tokio::time::sleep(lag / 20).await,
                     Step::Append(_) if fork == 0 => break tally.missing.add(&file),
@@ -168,9 +169,8 @@ fn next_step(source: &File, size: u64, copy: &File, overlap: u64) -> io::Result<
 }
 
 /// Appends the next lines of `source` to its copy `to`.
-fn append(source: &File, size: u64, to: &Path) -> io::Result<Step> {
-    to.parent().map_or(Ok(()), make_folder)?;
-    let mut copy = no_follow().append(true).create(true).mode(0o640).open(to)?;
+fn append(source: &File, size: u64, sink: &Folder, to: &str) -> io::Result<Step> {
+    let mut copy = Entry::make(&sink.root, to)?.open(OFlags::RDWR | OFlags::APPEND | OFlags::CREATE)?;
     // A second process with the same destination would append the same lines.
     copy.try_lock().map_err(|_| io::Error::other("another process writes to this file"))?;
     let step = next_step(source, size, &copy, OVERLAP)?;
@@ -181,25 +181,24 @@ fn append(source: &File, size: u64, to: &Path) -> io::Result<Step> {
 }
 
 /// Compares all bytes of the copy `to` with `source`.
-fn compare(source: &File, size: u64, to: &Path) -> io::Result<Step> {
-    match no_follow().open(to) {
+fn compare(source: &File, size: u64, sink: &Folder, to: &str) -> io::Result<Step> {
+    match sink.open(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => next_lines(source, 0, size),
         copy => next_step(source, size, &copy?, u64::MAX),
     }
 }
 
 /// If `events.log` in `source` points to one of `files`, points `events.log` in `sink` to that file's copy.
-fn link(source: &Path, files: &[Object], sink: &Path) -> io::Result<()> {
+fn link(source: &Path, files: &[Object], sink: &Folder) -> io::Result<()> {
     let Ok(target) = fs::read_link(source.join(LINK)) else { return Ok(()) };
     // The Teleport server may see the folder under another path, so compare only the end of the link's target.
     let names = files.iter().map(|file| &file.name).filter(|name| target.ends_with(name));
     let Some(name) = names.max_by_key(|name| name.len()) else { return Ok(()) };
     // Keep an absolute link: Teleport has created it, so a server runs on the destination.
-    if fs::read_link(sink.join(LINK)).is_ok_and(|old| old.is_absolute() || old == Path::new(name)) {
+    if fs::read_link(sink.root.join(LINK)).is_ok_and(|old| old.is_absolute() || old == Path::new(name)) {
         return Ok(());
     }
-    let new = sink.join(UNFINISHED).join(uuid::Uuid::new_v4().to_string());
-    std::os::unix::fs::symlink(name, &new).and_then(|()| fs::rename(new, sink.join(LINK)))
+    sink.unfinished(&uuid::Uuid::new_v4().to_string())?.link(name, &Entry::find(&sink.root, LINK)?)
 }
 
 /// Returns the session id of each upload event in `lines`.

@@ -12,6 +12,7 @@
 #[cfg(feature = "buckets")]
 pub mod bucket;
 pub mod compare;
+mod entry;
 pub mod folder;
 pub mod layout;
 pub mod log;

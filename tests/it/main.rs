@@ -97,6 +97,8 @@ mod support;
 mod tables;
 #[cfg(all(feature = "postgresql", feature = "sqlite"))]
 mod unique;
+#[cfg(all(feature = "dynamodb", feature = "etcd", feature = "journal", feature = "postgresql", feature = "sqlite"))]
+mod users;
 
 /// The program's allocator, because some proofs measure the library inside this process.
 #[global_allocator]

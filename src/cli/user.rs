@@ -1,0 +1,79 @@
+//! Makes a command that root has started run as the user who owns the pipelines' state.
+//!
+//! That user can replace any file there, at any moment. With root's rights, a command could be led to read or write
+//! whatever that user likes. It would also leave files that the service cannot open, and pass checks that the service
+//! fails.
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+use crate::commands::local::Local;
+use crate::error::{Error, Result};
+
+/// If the process is root's, and another user owns `state_dir` or one of its `folders`, becomes that user for good.
+/// `config` is the path of the configuration file.
+///
+/// Call this before the first thread starts: Linux keeps the user for each thread, and only new threads inherit it.
+///
+/// # Errors
+/// Config, if the folders have several owners, or if the process may not change its user.
+pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -> Result<()> {
+    if !geteuid().is_root() {
+        return Ok(());
+    }
+    let owned = owned_by_others(state_dir, folders);
+    let Some((path, owner)) = owned.first() else { return Ok(()) };
+    let (uid, path) = (owner.uid(), path.display());
+    let refused = |why: &str| Error::config(format!("cannot run as {}, who owns {path}: {why}", name(uid)));
+    if let Some((path, other)) = owned.iter().find(|(_, other)| other.uid() != uid) {
+        return Err(refused(&format!(
+            "{} owns {}; choose the pipelines of one user with `-p`, or give both to one user with `chown -R`",
+            name(other.uid()),
+            path.display()
+        )));
+    }
+    if state_dir.metadata().is_ok_and(|shared| shared.mode() & 0o002 != 0) {
+        // Any user could have created the folder, in order to get the journal with its private keys.
+        return Err(refused(
+            "all users may write to `state_dir`; run `chmod o-w` on it, or run driftless as that user",
+        ));
+    }
+    let (gid, groups) = groups(owner, config);
+    let user = Uid::from_raw(uid);
+    let changed = set_thread_groups(&groups)
+        .and_then(|()| set_thread_res_gid(gid, gid, gid))
+        .and_then(|()| set_thread_res_uid(user, user, user));
+    changed.map_err(|error| refused(&format!("{error}; run driftless as that user")))
+}
+
+/// Returns the name of a user, for messages.
+pub(super) fn name(uid: u32) -> String {
+    let name = uzers::get_user_by_uid(uid).map(|user| user.name().to_string_lossy().into_owned());
+    format!("user {}", name.unwrap_or_else(|| uid.to_string()))
+}
+
+/// Returns those of `folders`, of `state_dir` and of the symbolic links on the way to it that are not root's.
+fn owned_by_others(state_dir: &Path, folders: &[Local]) -> Vec<(PathBuf, Metadata)> {
+    let itself = |path: &Path| Some((path.to_owned(), path.symlink_metadata().ok()?));
+    let folders = folders.iter().filter_map(|folder| itself(folder.dir()));
+    let state = state_dir.metadata().ok().map(|found| (state_dir.to_owned(), found));
+    // A slash at the end of a path would make the kernel follow a link there.
+    let plain: PathBuf = state_dir.components().collect();
+    let links = plain.ancestors().filter_map(itself).filter(|(_, found)| found.is_symlink());
+    folders.chain(state).chain(links).filter(|(_, found)| found.uid() != 0).collect()
+}
+
+/// Returns the primary group and all groups of a file's owner. Like the service, the command also gets the groups that
+/// may read the configuration, because passwords and certificates lie beside it.
+fn groups(owner: &Metadata, config: &Path) -> (Gid, Vec<Gid>) {
+    let user = uzers::get_user_by_uid(owner.uid());
+    let primary = user.as_ref().map_or(owner.gid(), uzers::User::primary_group_id);
+    let own = user.and_then(|user| user.groups()).into_iter().flatten().map(|group| group.gid());
+    let readers = config.ancestors().take(2).filter_map(|path| path.metadata().ok());
+    let readers = readers.filter(|found| found.mode() & 0o040 != 0).map(|found| found.gid());
+    (Gid::from_raw(primary), own.chain(readers).filter(|gid| *gid != 0).map(Gid::from_raw).collect())
+}

@@ -1,0 +1,111 @@
+//! An operator runs commands as root, while the service's user owns the state and may have left links in it.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use driftless::objects::layout::UNFINISHED;
+
+use crate::promote::cluster_items;
+use crate::support::program::Site;
+use crate::support::teleport::{SqliteDb, items};
+use crate::support::until::PATIENCE;
+
+/// A user without an account.
+const SERVICE: u32 = 61_234;
+
+/// A pipeline with the name `copy`, whose stores lie in the site's folder.
+fn site(hint: &str) -> (Site, SqliteDb) {
+    let site = Site::new(hint, "");
+    let source = SqliteDb::create(site.folder().join("src"), &[items(5), cluster_items()].concat());
+    let sink = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!("name: copy\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    (site, sink)
+}
+
+fn names(folder: &Path) -> Vec<String> {
+    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[test]
+fn no_command_follows_a_link_in_the_state() {
+    let ((site, sink), elsewhere) = (site("links"), tempfile::tempdir().unwrap());
+    site.done("clone", &[]);
+    sink.delete("/apps/foo");
+    let (state, precious) = (site.folder().join("state/copy"), elsewhere.path().join("precious"));
+    fs::write(&precious, "precious").unwrap();
+    let refused = |verb: &str| {
+        let done = site.run(verb, &[]);
+        assert_eq!(fs::read_to_string(&precious).ok().as_deref(), Some("precious"), "{verb}");
+        assert_eq!(names(elsewhere.path()), ["precious"], "{verb}");
+        assert!(done.code == Some(2) && done.stderr.contains("is a symbolic link"), "{verb}: {}", done.stderr);
+    };
+    symlink(&precious, state.join("differed")).unwrap();
+    ["verify", "status", "promote"].into_iter().for_each(refused);
+    fs::remove_dir_all(&state).unwrap();
+    symlink(elsewhere.path(), &state).unwrap();
+    ["forget", "clone", "capture", "check"].into_iter().for_each(refused);
+}
+
+#[test]
+fn root_becomes_the_owner_of_the_state() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: only root can change its user");
+    }
+    let (site, sink) = site("owner");
+    fs::create_dir(site.folder().join("state")).unwrap();
+    let owned = Command::new("chown").args(["-R", &format!("{SERVICE}:{SERVICE}")]).arg(site.folder()).status();
+    assert!(owned.unwrap().success());
+    // Only root may read the configuration.
+    std::os::unix::fs::chown(site.config(), Some(0), Some(0)).unwrap();
+    fs::set_permissions(site.config(), Permissions::from_mode(0o600)).unwrap();
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    for thread in fs::read_dir(format!("/proc/{}/task", running.pid())).unwrap() {
+        // A thread may have ended since the listing.
+        let Ok(status) = fs::read_to_string(thread.unwrap().path().join("status")) else { continue };
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().split_whitespace();
+        let mut ids = field("Uid:").chain(field("Gid:")).chain(field("Groups:"));
+        assert!(ids.all(|id| id == SERVICE.to_string()) && field("CapPrm:").eq(["0000000000000000"]), "{status}");
+    }
+    assert!(running.stop(PATIENCE).success(), "{}", site.log());
+
+    sink.delete("/apps/foo");
+    assert_eq!(site.run("verify", &[]).code, Some(4));
+    assert_eq!(site.folder().join("state/copy/differed").metadata().unwrap().uid(), SERVICE);
+    fs::remove_dir_all(site.folder().join("src")).unwrap();
+    for options in [&["--dry-run"], &["--source-lost"]] {
+        let warnings = site.done("promote", options)["warnings"].to_string();
+        assert!(warnings.contains("the copy differs from the source"), "{options:?}: {warnings}");
+    }
+    assert!(site.run("reverse", &[]).stdout.contains("copy-back"), "{}", site.log());
+
+    // Any user could have created a pipeline's folder in such a `state_dir`.
+    fs::set_permissions(site.folder().join("state"), Permissions::from_mode(0o1777)).unwrap();
+    let refused = site.run("status", &[]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("all users may write"), "{}", refused.stderr);
+}
+
+#[test]
+fn a_linked_subfolder_of_a_destination_is_not_written() {
+    let cases =
+        [("raw", "sub/a", "sub"), ("audit_log", "sub/2026-01-01.00:00:00.log", "sub"), ("raw", "a", UNFINISHED)];
+    for (layout, name, linked) in cases {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to, elsewhere] = ["from", "to", "elsewhere"].map(|name| folder.path().join(name));
+        [&from.join("sub"), &to, &elsewhere].into_iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        fs::write(from.join(name), "{}\n").unwrap();
+        let old = std::time::SystemTime::UNIX_EPOCH;
+        fs::File::create(elsewhere.join("precious")).unwrap().set_modified(old).unwrap();
+        symlink(&elsewhere, to.join(linked)).unwrap();
+        let side = |path: &Path| format!("{{ type: objects, uri: 'file://{}', layout: {layout} }}", path.display());
+        let done = Site::new("linked", &format!("src: {}\ndst: {}\n", side(&from), side(&to))).run("clone", &[]);
+        assert_eq!(names(&elsewhere), ["precious"], "{layout} {linked}");
+        assert!(
+            done.code != Some(0) && done.stderr.contains("is a symbolic link"),
+            "{layout} {linked}: {}",
+            done.stderr
+        );
+    }
+}
