@@ -128,9 +128,9 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
         shortest = shortest.min(last.elapsed());
     }
     assert!(shortest < ASK_IDLE / 2, "{shortest:?}");
+    let reached = Instant::now();
     link.reach(Lsn(0x99));
     while !asks(&message(&mut server).await) {}
-    let reached = Instant::now();
     while !asks(&message(&mut server).await) {}
     assert!(
         reached.elapsed() >= ASK_IDLE - Duration::from_millis(10),
@@ -140,8 +140,8 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
 
 #[tokio::test]
 async fn silent_server_is_given_up_after_twice_its_timeout() {
-    let (mut server, link) = begun(Duration::from_millis(600)).await;
     let silent = Instant::now();
+    let (mut server, link) = begun(Duration::from_millis(600)).await;
     let End::Failed(error) = end(&link).await else { panic!("the stream must end with an error") };
     assert_eq!(error.fault(), Fault::Transient);
     assert!(error.to_string().contains("silent for 1.2 s"), "{error}");
