@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use crate::commands::outcome::Copied;
 use crate::commands::promote::mark;
 use crate::commands::route::Route;
-use crate::commands::{owner, pair, work};
+use crate::commands::{owner, pair, stopping, work};
 use crate::config::{Config, Pipeline};
 use crate::engine::phase::copy_once;
 use crate::engine::pipeline::Pipeline as Work;
@@ -34,15 +34,22 @@ pub async fn copy(
     pipeline: &Pipeline,
     takeover: bool,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    mut stop: watch::Receiver<bool>,
 ) -> Result<Option<Copied>> {
     let mut route = Route::open(config, pipeline)?;
     let begun = Instant::now();
     let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.stream))?;
-    let sides = waiting("the source and the destination to answer", route.connect());
-    of_stream(pipeline.name.as_str().into(), sides).await?;
-    route.warn_of_unseen().await;
-    pair::warn(&route, Vec::new()).await;
+    let connect = async {
+        let sides = waiting("the source and the destination to answer", route.connect());
+        of_stream(pipeline.name.as_str().into(), sides).await?;
+        route.warn_of_unseen().await;
+        pair::warn(&route, Vec::new()).await;
+        Result::Ok(())
+    };
+    tokio::select! {
+        connected = Box::pin(connect) => connected?,
+        () = stopping(&mut stop) => return Ok(None),
+    }
     let owner = ownership.owner().clone();
     let demotion = Some(mark::demotion(&route, &owner)?);
     let work = Work { demotion, ..work::pipeline(&route, config, pipeline, owner, takeover, status, stop)? };

@@ -232,3 +232,16 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
     }
     assert!(all.iter().all(|(_, _, took)| *took < 10.0), "{all:?}");
 }
+
+#[test]
+fn clone_stops_while_it_connects_to_a_silent_source() {
+    let (region, folder) = (postgresql(), tempfile::tempdir().unwrap());
+    let site =
+        Site::new("silent-clone", &format!("src: {}\ndst: {}\n", region.src, SqliteDb::at(folder.path()).yaml()));
+    site.timing("login=1h");
+    region.way.set(Weather::Silent);
+    let running = site.start("clone", &[]);
+    site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
+    assert_eq!(running.stop(PATIENCE).code(), Some(1), "{}", site.log());
+    assert!(site.log().contains("stopped before the copy was complete"), "{}", site.log());
+}
