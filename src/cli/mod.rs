@@ -61,7 +61,7 @@ pub fn main() -> Exit {
     let started_as = geteuid();
     let done = run(&command, Printer { json: output.json });
     if geteuid() != started_as && !matches!(done, Ok(Exit::Done)) {
-        tracing::info!("this command ran as {}, who owns the files in `state_dir`", user::name(geteuid().as_raw()));
+        tracing::info!("this command ran as {}, who owns `state_dir` or its folder", user::name(geteuid().as_raw()));
     }
     done.unwrap_or_else(|error| exit::report(&error, output.json))
 }

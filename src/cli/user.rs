@@ -14,8 +14,11 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use crate::commands::local::Local;
 use crate::error::{Error, Result};
 
-/// If the process is root's, and another user owns `state_dir` or one of its `folders`, becomes that user for good.
-/// `config` is the path of the configuration file.
+/// Linux's overflow group, `nogroup`, which has no rights.
+const NO_GROUP: u32 = 65_534;
+
+/// If the process is root's, and another user owns `state_dir`, one of its `folders` or a folder above, becomes that
+/// user for good. `config` is the path of the configuration file.
 ///
 /// Call this before the first thread starts: Linux keeps the user for each thread, and only new threads inherit it.
 ///
@@ -56,22 +59,26 @@ pub(super) fn name(uid: u32) -> String {
     format!("user {}", name.unwrap_or_else(|| uid.to_string()))
 }
 
-/// Returns those of `folders`, of `state_dir` and of the symbolic links on the way to it that are not root's.
+/// Returns those of `folders`, of `state_dir` and of the symbolic links on the way to it that are not root's. If there
+/// are none, returns the nearest folder above that is not root's: its owner can replace everything below it.
 fn owned_by_others(state_dir: &Path, folders: &[Local]) -> Vec<(PathBuf, Metadata)> {
     let itself = |path: &Path| Some((path.to_owned(), path.symlink_metadata().ok()?));
     let folders = folders.iter().filter_map(|folder| itself(folder.dir()));
     let state = state_dir.metadata().ok().map(|found| (state_dir.to_owned(), found));
     // A slash at the end of a path would make the kernel follow a link there.
-    let plain: PathBuf = state_dir.components().collect();
+    let plain: PathBuf = std::path::absolute(state_dir).as_deref().unwrap_or(state_dir).components().collect();
     let links = plain.ancestors().filter_map(itself).filter(|(_, found)| found.is_symlink());
-    folders.chain(state).chain(links).filter(|(_, found)| found.uid() != 0).collect()
+    let is_foreign = |(_, found): &(PathBuf, Metadata)| found.uid() != 0;
+    let owned: Vec<_> = folders.chain(state).chain(links).filter(is_foreign).collect();
+    if owned.is_empty() { Vec::from_iter(plain.ancestors().filter_map(itself).find(is_foreign)) } else { owned }
 }
 
 /// Returns the primary group and all groups of a file's owner. Like the service, the command also gets the groups that
 /// may read the configuration, because passwords and certificates lie beside it.
 fn groups(owner: &Metadata, config: &Path) -> (Gid, Vec<Gid>) {
     let user = uzers::get_user_by_uid(owner.uid());
-    let primary = user.as_ref().map_or(owner.gid(), uzers::User::primary_group_id);
+    let without_account = if owner.gid() == 0 { NO_GROUP } else { owner.gid() };
+    let primary = user.as_ref().map_or(without_account, uzers::User::primary_group_id);
     let own = user.and_then(|user| user.groups()).into_iter().flatten().map(|group| group.gid());
     let readers = config.ancestors().take(2).filter_map(|path| path.metadata().ok());
     let readers = readers.filter(|found| found.mode() & 0o040 != 0).map(|found| found.gid());

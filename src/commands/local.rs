@@ -80,7 +80,12 @@ impl Local {
     }
 
     fn refused(&self, why: std::io::ErrorKind) -> Error {
-        refused(format!("cannot create {}: {why}; choose another `state_dir`", self.0.display()), why)
+        let dir = self.0.display();
+        if why == std::io::ErrorKind::PermissionDenied && self.0.is_dir() {
+            let advice = "give it to the user who runs driftless, with `chown -R`, or choose another `state_dir`";
+            return Error::config(format!("cannot use {dir}: {why}; {advice}"));
+        }
+        refused(format!("cannot create {dir}: {why}; choose another `state_dir`"), why)
     }
 
     /// Returns what the operator can do if another process has locked this directory. The text includes the path.

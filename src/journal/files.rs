@@ -84,10 +84,7 @@ impl Folder {
         if open(std::fs::metadata(path)).map_err(refused)? {
             return refuse("other users can access that folder; run `chmod 700` on it");
         }
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-        let lock = options.open(path.join("lock")).map_err(refused)?;
+        let lock = no_follow().write(true).create(true).truncate(false).open(path.join("lock")).map_err(refused)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -97,7 +94,9 @@ impl Folder {
         }
         let folder = Self { path: path.to_owned(), lock: Some(Arc::new(lock)) };
         for name in folder.names().map_err(refused)? {
-            // A symbolic link always counts as open to other users. A journal contains none.
+            if path.join(&name).is_symlink() {
+                return refuse(&format!("its file {name} is a symbolic link; remove the link"));
+            }
             let found = open(std::fs::symlink_metadata(path.join(&name)));
             // Another process may be replacing the file of a registered reader right now.
             let gone = found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
@@ -107,6 +106,13 @@ impl Folder {
         }
         Ok(folder)
     }
+}
+
+/// Returns options that open a file for reading, unless it is a symbolic link. A new file gets the mode 0600.
+fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).mode(0o600).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
 }
 
 /// Creates the folder `path` and its missing parents, and makes them durable.
@@ -152,13 +158,11 @@ impl Disk for Folder {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(self.path.join(name))?;
-        Ok(Box::new(file))
+        Ok(Box::new(no_follow().write(true).create(true).truncate(true).open(self.path.join(name))?))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(OpenOptions::new().read(true).write(self.lock.is_some()).open(self.path.join(name))?))
+        Ok(Box::new(no_follow().write(self.lock.is_some()).open(self.path.join(name))?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -54,7 +54,7 @@ fn root_becomes_the_owner_of_the_state() {
         return eprintln!("skipped: only root can change its user");
     }
     let (site, sink) = site("owner");
-    fs::create_dir(site.folder().join("state")).unwrap();
+    // `state_dir` does not exist yet, so at first only the folder above it has that owner.
     let owned = Command::new("chown").args(["-R", &format!("{SERVICE}:{SERVICE}")]).arg(site.folder()).status();
     assert!(owned.unwrap().success());
     // Only root may read the configuration.
