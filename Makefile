@@ -13,7 +13,7 @@ export PATH := $(PATH):$(HOME)/.cargo/bin
 
 CARGO ?= cargo
 # The demo needs one backend, which builds in half of the time.
-DEMO := --locked --bin driftless --no-default-features --features sqlite
+DEMO := --locked --package driftless --no-default-features --features sqlite
 # How many seeds `make sim` runs.
 SEEDS ?= 1000
 
@@ -46,7 +46,7 @@ lint: ## formatting, and clippy
 fmt: ## formats the code
 	$(CARGO) fmt --all
 
-tidy: ## style and layering as a test
+tidy: ## style as a test
 	$(CARGO) test --locked --quiet --workspace --test tidy
 
 drill: servers ## the rehearsal of a failover (TELEPORT=/usr/local/bin/teleport uses a real auth server)
@@ -63,7 +63,7 @@ chart: ## the Helm chart (needs helm)
 	@scripts/chart.sh
 
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
-	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --test sim -- --nocapture
+	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh

@@ -11,12 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 mod parts;
-#[path = "../tests/it/support/mod.rs"]
-mod support;
 
+use driftless_testkit::pg::Pg;
+use driftless_testkit::program::Site;
 use parts::{at, fsync_ms};
-use support::pg::Pg;
-use support::program::Site;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -90,7 +88,7 @@ fn postgresql(seconds: u64) {
 fn sqlite(seconds: u64) {
     let folder = tempfile::tempdir().unwrap();
     let (from, to) = (folder.path().join("src"), folder.path().join("dst"));
-    let database = support::teleport::SqliteDb::create(&from, &[]);
+    let database = driftless_testkit::teleport::SqliteDb::create(&from, &[]);
     database.run("pragma journal_mode=wal;");
     let side =
         |path: &std::path::Path| format!("{{ type: sqlite, path: {:?}, journal: WAL }}", path.display().to_string());

@@ -32,19 +32,17 @@ use aws_sdk_dynamodb::types::{
     StreamSpecification, StreamViewType, TransactWriteItem,
 };
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
-use driftless::journal::{Disk, Fetched, Folder, Keys, Reader};
-use driftless::model::Batch;
+use driftless_core::model::Batch;
+use driftless_journal::{Disk, Fetched, Folder, Keys, Reader};
 use serde_json::json;
 
 mod parts;
-#[path = "../tests/it/support/mod.rs"]
-mod support;
 
+use driftless_testkit::boto::{Dynamo, DynamoDb, fresh, name};
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, SqliteDb};
 use parts::at;
-use support::boto::{Dynamo, DynamoDb, fresh, name};
-use support::pg;
-use support::program::Site;
-use support::teleport::{PgDb, SqliteDb};
 
 const PATIENCE: Duration = Duration::from_secs(900);
 /// The largest number of actions in a transaction.
@@ -169,7 +167,7 @@ fn by_driftless(source: &PgDb, server: &'static Dynamo, table: &str) -> f64 {
 fn read(items: usize, repeat: usize) {
     let folder = tempfile::tempdir().unwrap();
     let (mut read, mut copied) = (Pairs::default(), Pairs::default());
-    let source = DynamoDb::create_at(fresh(), "read", &support::teleport::items(20));
+    let source = DynamoDb::create_at(fresh(), "read", &driftless_testkit::teleport::items(20));
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
     source.server.call("update_table", &json!({"TableName": source.table, "StreamSpecification": stream}));
     let from = source.yaml().replace("reader_budget: 20", "reader_budget: 10000");

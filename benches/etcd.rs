@@ -25,12 +25,10 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, EventType, GetOptions, Txn, TxnOp, WatchOptions};
 
 mod parts;
-#[path = "../tests/it/support/mod.rs"]
-mod support;
 
+use driftless_testkit::etcd::{Etcd, Release, Setup};
+use driftless_testkit::program::{Running, Site};
 use parts::{at, fsync_ms};
-use support::etcd::{Etcd, Release, Setup};
-use support::program::{Running, Site};
 
 const PATIENCE: Duration = Duration::from_secs(900);
 const PEERS: [&str; 2] = ["make-mirror", "driftless"];

@@ -24,22 +24,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use driftless::backends::memory;
-use driftless::backends::memory::bench::{BenchSink, SinkMode};
-use driftless::convert::Converter;
-use driftless::engine::clock::RealClock;
-use driftless::engine::lane::host::ThreadHost;
-use driftless::engine::pipeline::{Pipeline, Settings};
-use driftless::engine::status::Shared;
-use driftless::error::Error;
-use driftless::journal::past::{EmptyStore, Past, Span, Speed};
-use driftless::journal::relay::{Ack, Relay, RelaySettings};
-use driftless::journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
-use driftless::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table};
-use driftless::pool::Pool;
-use driftless::sink::Limits;
-use driftless::source::{Fut, Source, Tail};
-use driftless::timing::Timing;
+use driftless_core::convert::Converter;
+use driftless_core::error::Error;
+use driftless_core::model::{Batch, Checkpoint, Op, Owner, PartitionId, Position, Scope, Steps, StreamId, Table};
+use driftless_core::pool::Pool;
+use driftless_core::sink::Limits;
+use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::timing::Timing;
+use driftless_engine::clock::RealClock;
+use driftless_engine::lane::host::ThreadHost;
+use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::status::Shared;
+use driftless_journal::past::{EmptyStore, Past, Span, Speed};
+use driftless_journal::relay::{Ack, Relay, RelaySettings};
+use driftless_journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
+use driftless_testkit::memory;
+use driftless_testkit::memory::bench::{BenchSink, SinkMode};
 use tokio::sync::watch;
 
 #[global_allocator]
@@ -146,7 +146,7 @@ fn place(n: usize) -> Position {
 }
 
 impl Source for Supply {
-    driftless::without!(repin, kept, keep, problem, is_near_limit);
+    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
 
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(self.end())) })

@@ -12,11 +12,8 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-#[path = "../tests/it/support/mod.rs"]
-mod support;
-
-use support::pg::{PASSWORD, Pg};
-use support::program::Site;
+use driftless_testkit::pg::{PASSWORD, Pg};
+use driftless_testkit::program::Site;
 
 const PATIENCE: Duration = Duration::from_secs(900);
 

@@ -7,17 +7,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless::backends::memory;
-use driftless::backends::memory::bench::{BenchSink, BenchSource, SinkMode};
-use driftless::convert::Converter;
-use driftless::engine::clock::RealClock;
-use driftless::engine::lane::host::ThreadHost;
-use driftless::engine::pipeline::{Pipeline, Settings};
-use driftless::engine::status::Shared;
-use driftless::model::{Owner, Scope, StreamId};
-use driftless::sink::{Limits, Sink as _};
-use driftless::source::Source;
-use driftless::timing::Timing;
+use driftless_core::convert::Converter;
+use driftless_core::model::{Owner, Scope, StreamId};
+use driftless_core::sink::{Limits, Sink as _};
+use driftless_core::source::Source;
+use driftless_core::timing::Timing;
+use driftless_engine::clock::RealClock;
+use driftless_engine::lane::host::ThreadHost;
+use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::status::Shared;
+use driftless_testkit::memory;
+use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

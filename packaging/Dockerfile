@@ -8,9 +8,10 @@ COPY Cargo.toml Cargo.lock build.rs ./
 # `driftless --version` names the commit.
 COPY .git .git
 COPY benches benches
-COPY simulator simulator
+COPY crates crates
 COPY src src
-RUN cargo build --release --locked --bin driftless
+COPY tests tests
+RUN cargo build --release --locked --package driftless
 
 # The same Debian release as above, because driftless needs its glibc, libgcc and OpenSSL. It also has CA certificates.
 FROM gcr.io/distroless/cc-debian12

@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-"${CARGO:-cargo}" build --release --locked --bin driftless
+"${CARGO:-cargo}" build --release --locked --package driftless
 program=${CARGO_TARGET_DIR:-target}/release/driftless
 dist=${CARGO_TARGET_DIR:-target}/dist
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)

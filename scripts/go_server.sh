@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds a server of the tests once, from its Go module: go_server.sh NAME MODULE PACKAGE. tests/fixtures/NAME/go.sum pins
+# Builds a server of the tests once, from its Go module: go_server.sh NAME MODULE PACKAGE. crates/testkit/fixtures/NAME/go.sum pins
 # all of its parts.
 # If the machine's Go is too old, this script fetches a newer one, and removes it after the build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-name=$1 fixture=tests/fixtures/$1 package=$3
+name=$1 fixture=crates/testkit/fixtures/$1 package=$3
 version=$(sed -n "s,^require $2 v,,p" "$fixture/go.mod")
 kept=${CARGO_TARGET_DIR:-target}/fixtures
 server=$kept/$name-$version

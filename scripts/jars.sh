@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Fetches a Java program for the tests once: jars.sh FIXTURE NAME. The first dependency in tests/fixtures/FIXTURE/pom.xml
+# Fetches a Java program for the tests once: jars.sh FIXTURE NAME. The first dependency in crates/testkit/fixtures/FIXTURE/pom.xml
 # is the program. Its jars go to target/fixtures/NAME-VERSION.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-pom=tests/fixtures/$1/pom.xml
+pom=crates/testkit/fixtures/$1/pom.xml
 name=$2-$(sed -n '/<dependency>/ { s,.*<version>\([^<]*\)<.*,\1,p; q }' "$pom")
 kept=${CARGO_TARGET_DIR:-target}/fixtures
 [ -d "$kept/$name" ] && exit 0

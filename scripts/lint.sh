@@ -21,8 +21,8 @@ if [ "${1:-}" != features ]; then
   clippy --workspace --all-targets --all-features
   exit
 fi
-clippy --no-default-features
+clippy --package driftless --no-default-features
 # Read the names from Cargo.toml, so that a new backend is also checked alone.
 for feature in $(sed -n 's/^default = \[\(.*\)\]/\1/p' Cargo.toml | tr -d '",'); do
-  clippy --no-default-features --features "$feature"
+  clippy --package driftless --no-default-features --features "$feature"
 done

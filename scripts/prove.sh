@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Proves every claim at full size, each with a command of its own. This is the code of the tests in a release build,
-# with larger sizes (the feature `prove`, see tests/it/support/scale.rs). Prints one line per figure, and one per proof.
+# with larger sizes (the feature `prove`, see crates/testkit/src/scale.rs). Prints one line per figure, and one per proof.
 # After a failure it continues with the next proof, and fails at the end. Arguments choose proofs by number (3.4 3.5).
 set -uo pipefail
 cd "$(dirname "$0")/.."
@@ -31,12 +31,14 @@ prove() {
   echo "PROVE $number $name $verdict in $((SECONDS - begun)) s"
 }
 
-# Runs the tests whose names contain this text, one at a time, and shows their output.
-tests() { cargo test --locked --release --features prove --test it -- "$1" --include-ignored --nocapture --test-threads=1; }
+# tests TEXT [BACKEND]: runs the tests of the program, or of a backend, whose names contain the text. Runs one at a time,
+# and shows their output.
+tests() { cargo test --locked --release --features prove --test "${2:-it}" -- "$1" --include-ignored --nocapture --test-threads=1; }
 
 page() { scripts/needs.sh browser && tests prove::page::; }
 package() { scripts/needs.sh build packages && scripts/dist.sh && scripts/package_test.sh; }
 clouds() { scripts/needs.sh azure && tests prove::objects::other_clouds; }
+types() { tests dynamodb::types && tests types:: dynamodb; }
 kafka_connect() { scripts/jars.sh connect connect && tests prove::kafka::connect; }
 
 echo "driftless $(git rev-parse --short HEAD 2>/dev/null), $(rustc --version), $(nproc) cores, load $(cut -d' ' -f1 /proc/loadavg)"
@@ -50,9 +52,9 @@ prove 3.7 engine-and-delay scripts/bench.sh own
 prove 3.8 secrets scripts/secrets.sh
 prove 3.9 standby tests prove::standby::
 prove 3.10 later-tables tests prove::raw::table_made_later
-prove 3.11 sqlite-delay tests sqlite::following::half_of_all
-prove 3.12 sqlite-idle tests sqlite::following::following_an_idle
-prove 3.13 postgresql-delay tests pgstream::a_commit_arrives
+prove 3.11 sqlite-delay tests following::half_of_all sqlite
+prove 3.12 sqlite-idle tests following::following_an_idle sqlite
+prove 3.13 postgresql-delay tests stream::a_commit_arrives postgres
 prove 4.1 journal-rate scripts/bench.sh journal
 prove 4.2 fanout tests prove::fanout::
 prove 4.3 damage tests prove::damage::
@@ -69,9 +71,9 @@ prove 6.2 dynamodb-routes tests prove::dynamodb::routes
 prove 6.3 dynamodb-long tests prove::dynamodb::long
 prove 6.4 dynamodb-peers scripts/bench.sh dynamodb
 prove 6.5 two-replicators tests prove::dynamodb::two
-prove 6.6 dynamodb-types tests dynamodb::types
+prove 6.6 dynamodb-types types
 prove 6.7 dynamodb-resync tests dynamodb::stream::a_resync_of_many
-prove 6.8 dynamodb-new-shard tests dynamodb::tail::data_prepper_7041
+prove 6.8 dynamodb-new-shard tests tail::data_prepper_7041 dynamodb
 prove 7.1 failover tests prove::failover::
 prove 7.2 silent-source tests gone::promote_takes_under_ten_seconds
 prove 8.1 page page

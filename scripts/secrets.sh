@@ -15,7 +15,7 @@ trap 'rm -rf "$work"' EXIT
 
 # Every planted secret contains the word `planted-`. It can leak as text, in hexadecimal, as a list of numbers, or in
 # base64, where it has three forms. Connection strings are found by their shape. Each test also searches its own output
-# for the same (tests/it/support/secrets.rs).
+# for the same (crates/testkit/src/secrets.rs).
 any_case='planted-|706c616e7465642d|112, ?108, ?97, ?110, ?116, ?101, ?100, ?45'
 any_case+='|postgres(ql)?://[^[:space:]]'
 any_case+='|(^|[^a-z_])(host|hostaddr|port|user|dbname|password)=[^[:space:]]+[[:space:]]+(host|hostaddr|port|user|dbname|password|passfile|sslmode)='

@@ -454,8 +454,9 @@ pub struct Demo {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory as _;
+
+    use super::*;
 
     #[test]
     fn the_definition_of_the_command_line_is_sound() {

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use driftless_core::error::Result;
 use serde_json::json;
 
 use crate::cli::args::Demo;
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, number};
-use crate::commands::demo::{DemoResult, demo};
-use crate::error::Result;
+use crate::ops::demo::{DemoResult, demo};
 
 pub(super) async fn run(options: &Demo, printer: Printer) -> Result<Exit> {
     let begun = Instant::now();

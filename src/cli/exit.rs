@@ -7,8 +7,9 @@
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
+use driftless_core::error::{Error, Fault};
+
 use crate::cli::args::version;
-use crate::error::{Error, Fault};
 
 /// The exit codes of the program. Never change them, because scripts depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

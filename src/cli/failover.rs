@@ -7,6 +7,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Layout;
+use driftless_teleport::cluster::Contents;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 
@@ -17,16 +20,13 @@ use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, number};
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
-use crate::commands;
-use crate::commands::cluster::Contents;
-#[cfg(feature = "sqlite")]
-use crate::commands::drill::{self, Program, Rehearsal};
-use crate::commands::objects::{ObjectRoute, once};
-use crate::commands::promote::{self, Confirmed, Receipt, Source};
-use crate::commands::route::Route;
 use crate::config::Config;
-use crate::error::{Error, Result};
-use crate::model::Layout;
+use crate::ops;
+#[cfg(feature = "sqlite")]
+use crate::ops::drill::{self, Program, Rehearsal};
+use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::promote::{self, Confirmed, Receipt, Source};
+use crate::ops::route::Route;
 
 /// Promotes the pipelines of `config`. `all` also has those that the user has not chosen.
 pub(super) async fn promote(mut config: Config, all: &Config, options: &Promote, printer: Printer) -> Result<Exit> {
@@ -228,7 +228,7 @@ pub(super) fn protect_like(original: &Path) {
 }
 
 pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
-    for (name, what) in commands::forget::forget(config).await? {
+    for (name, what) in ops::forget::forget(config).await? {
         printer.event("forgotten", &json!({ "name": name, "what": what }), &format!("{name}: {what}\n"))?;
     }
     Ok(Exit::Done)

@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use driftless_core::model::Micros;
+use driftless_engine::status::{State, Status};
+
 use crate::cli::progress::left;
-use crate::commands::view::has_been_consistent;
-use crate::engine::status::{State, Status};
-use crate::model::Micros;
+use crate::ops::view::has_been_consistent;
 
 /// LIMIT: number of samples to keep: six hours.
 const SAMPLES: usize = 720;

@@ -11,6 +11,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::telemetry;
+use driftless_engine::status::Shared;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE};
@@ -23,13 +26,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::cli::history::History;
+use crate::cli::listen;
 use crate::cli::page::{PipelineInfo, page};
-use crate::commands::view::{View, Views, unready};
-use crate::commands::wall_clock;
-use crate::engine::status::Shared;
-use crate::error::{Error, Fault, Result};
-use crate::listen;
-use crate::telemetry;
+use crate::ops::view::{View, Views, unready};
+use crate::ops::wall_clock;
 
 /// LIMIT: open connections. Scrapers and probes need fewer.
 const MAX_CONNECTIONS: usize = 64;
@@ -216,9 +216,11 @@ fn content(status: StatusCode, kind: &'static str, text: String) -> Response<Ful
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::engine::status::State;
     use std::io::{Read as _, Write as _};
+
+    use driftless_engine::status::State;
+
+    use super::*;
 
     fn dashboard(state: State, consistent: bool) -> Arc<Dashboard> {
         let shared = Shared::new("cluster-state");

@@ -2,13 +2,14 @@
 
 use std::io::Write as _;
 
+use driftless_core::error::{Error, Result};
+use driftless_teleport::init::{Input, Request};
 use serde_json::json;
 
 use crate::cli::args::Init;
 use crate::cli::failover::ask_yes_no;
 use crate::cli::print::Printer;
-use crate::commands::init::{self, Input, Request};
-use crate::error::{Error, Result};
+use crate::ops::init;
 
 const STREAM_QUESTION: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \

@@ -4,6 +4,9 @@ use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_core::error::Result;
+use driftless_core::model::{Checkpoint, Micros, Op, shown};
+use driftless_journal::{Cursor, SegmentInfo, Snapshot};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
@@ -11,11 +14,8 @@ use crate::cli::args::{Journal, Show, Target};
 use crate::cli::exit::Exit;
 use crate::cli::load;
 use crate::cli::print::{Printer, columns, number, size, write};
-use crate::commands::journal::{self, Change, Checked, Entry, Listing, Range, time};
-use crate::commands::shared::Log;
-use crate::error::Result;
-use crate::journal::{Cursor, SegmentInfo, Snapshot};
-use crate::model::{Checkpoint, Micros, Op, shown};
+use crate::ops::journal::{self, Change, Checked, Entry, Listing, Range, time};
+use crate::ops::shared::Log;
 
 /// LIMIT: bytes of output that are buffered before a write.
 const BUFFER_BYTES: usize = 64 << 10;

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
+use driftless_core::error::{Error, Result};
 
 use crate::cli::args::Cli;
 use crate::cli::print::Printer;
-use crate::error::{Error, Result};
 
 /// Prints the script with which `shell` completes commands and options.
 pub fn completions(shell: Shell, printer: Printer) -> Result<()> {

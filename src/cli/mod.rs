@@ -13,6 +13,7 @@ pub mod http;
 mod init;
 #[cfg(feature = "journal")]
 mod journal;
+mod listen;
 mod manual;
 mod page;
 #[cfg(feature = "journal")]
@@ -27,19 +28,19 @@ mod work;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use clap::Parser as _;
-use rustix::process::geteuid;
-
-use crate::commands;
-use crate::commands::local::Local;
-use crate::config::{self, Config};
-use crate::error::{Error, Result};
-use crate::model::{Level, Slice};
-use crate::telemetry::{self, Format};
 use args::{Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
+use clap::Parser as _;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Level, Slice};
+use driftless_core::telemetry::{self, Format};
 pub use exit::Exit;
 use print::Printer;
+use rustix::process::geteuid;
 use watch::Screen;
+
+use crate::config::{self, Config};
+use crate::ops;
+use crate::ops::local::Local;
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
@@ -112,7 +113,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Reverse(target) => {
             // Only root may be able to read the file, and to hand the output to the file's owner.
-            let (all, text) = (read(target)?, commands::reverse::reverse(&target.config, &target.pipelines));
+            let (all, text) = (read(target)?, ops::reverse::reverse(&target.config, &target.pipelines));
             failover::protect_like(&target.config);
             block_on(failover::reverse(&refuse_topics(enter(all, target)?)?, text, printer))
         }
@@ -120,7 +121,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         Command::DropSlot(target) => block_on(drop_slot(&require_rows(load(target)?)?, target, printer)),
         Command::Capture(target) => {
             let config = require_rows(load(target)?)?;
-            block_on(async { commands::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
+            block_on(async { ops::capture::capture(&config, &signals::listen()?).await.map(|()| Exit::Done) })
         }
         Command::Run(options) => block_on(work::run(to_write(options)?, options, printer)),
         Command::Clone(options) => block_on(work::clone(to_write(options)?, options, printer)),
@@ -156,7 +157,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
 }
 
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
-    let dropped = commands::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
+    let dropped = ops::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
     dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
     Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
 }
@@ -164,10 +165,10 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
 async fn check(config: &Config, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
-        commands::check::policies(config)?.iter().try_for_each(|policy| printer.policy(policy))?;
+        ops::check::policies(config)?.iter().try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
-    let findings = commands::check::check(config).await;
+    let findings = ops::check::check(config).await;
     let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
     printer.findings(findings)?;
     Ok(if wrong { Exit::Failed } else { Exit::Done })
@@ -176,7 +177,7 @@ async fn check(config: &Config, print_iam: bool, printer: Printer) -> Result<Exi
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
 async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
     if !again {
-        let (views, known) = commands::status::status(config).await;
+        let (views, known) = ops::status::status(config).await;
         printer.status(&views)?;
         return known.map(|()| Exit::Done);
     }
@@ -187,7 +188,7 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
         let (views, _) = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return Ok(Exit::Done),
-            looked = commands::status::status(config) => looked,
+            looked = ops::status::status(config) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
             return Ok(Exit::Done);

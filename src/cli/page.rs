@@ -1,13 +1,14 @@
 //! The page of the status server: how much data would be lost now, and what each pipeline does. It is one HTML document
 //! without scripts, which the browser reloads every second. It changes nothing and holds no secret.
 
+use driftless_core::model::Micros;
+use driftless_engine::flow::live_cluster::time;
+use driftless_engine::status::{State, Status};
+
 use crate::cli::history::{Event, History, risk};
 use crate::cli::print::number;
 use crate::cli::watch::state_label;
-use crate::commands::view::{View, has_been_consistent, reason};
-use crate::engine::flow::live_cluster::time;
-use crate::engine::status::{State, Status};
-use crate::model::Micros;
+use crate::ops::view::{View, has_been_consistent, reason};
 
 /// The HTML template. Its placeholders are names in braces.
 const PAGE: &str = include_str!("page.html");
@@ -188,8 +189,9 @@ fn escaped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     const NOW: Micros = 1_000_000_000;
 

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use driftless_core::error::{Error, Result};
+use driftless_engine::status::Shared;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -9,13 +11,11 @@ use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, number};
 use crate::cli::{progress, signals};
-use crate::commands::journal::Bound;
-use crate::commands::outcome::{PlannedChanges, Replayed, Restored};
-use crate::commands::replay::{self, ReplayOptions, dry_run};
-use crate::commands::restore;
 use crate::config::{Config, Pipeline};
-use crate::engine::status::Shared;
-use crate::error::{Error, Result};
+use crate::ops::journal::Bound;
+use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
+use crate::ops::replay::{self, ReplayOptions, dry_run};
+use crate::ops::restore;
 
 pub(super) async fn replay(config: Config, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {

@@ -6,16 +6,16 @@
 use std::io::{ErrorKind, Write};
 use std::time::Instant;
 
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Level;
+use driftless_engine::flow::live_cluster::time;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::watch::Screen;
-use crate::commands::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
-use crate::commands::view::{View, Views};
-use crate::commands::wall_clock;
-use crate::engine::flow::live_cluster::time;
-use crate::error::{Error, Result};
-use crate::model::Level;
+use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
+use crate::ops::view::{View, Views};
+use crate::ops::wall_clock;
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -337,7 +337,7 @@ mod tests {
         for field in ["items", "bytes", "seconds", "skipped_expired", "skipped_excluded", "removed"] {
             assert!(copied.get(field).is_some(), "{field}");
         }
-        let view = serde_json::to_value(View::from(&crate::engine::status::Status::default())).unwrap();
+        let view = serde_json::to_value(View::from(&driftless_engine::status::Status::default())).unwrap();
         for field in
             ["name", "state", "consistent", "was_consistent", "lag_seconds", "lag_changes", "frontier", "head", "epoch"]
         {

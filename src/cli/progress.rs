@@ -8,12 +8,12 @@ use std::io::{IsTerminal as _, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use driftless_engine::status::{Shared, State, Status};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::cli::print::{number, size};
-use crate::commands::view::reason;
-use crate::engine::status::{Shared, State, Status};
+use crate::ops::view::reason;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -208,8 +208,9 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
+    use driftless_engine::status::Walk;
+
     use super::*;
-    use crate::engine::status::Walk;
 
     #[test]
     fn rate_covers_recent_seconds_and_survives_a_counter_reset() {

@@ -3,11 +3,11 @@
 //! After the first signal the process finishes the writes in progress and stops. A second signal stops it at once; the
 //! next start recovers from that as from a crash.
 
+use driftless_core::error::{Error, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::cli::exit::Exit;
-use crate::error::{Error, Result};
 
 /// Listens for signals. The first signal sets the returned value to true, and logs how to stop at once.
 pub fn listen() -> Result<watch::Receiver<bool>> {

@@ -8,11 +8,11 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use driftless_core::error::{Error, Result};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::commands::local::Local;
-use crate::error::{Error, Result};
+use crate::ops::local::Local;
 
 /// Linux's overflow group, `nogroup`, which has no rights.
 const NO_GROUP: u32 = 65_534;

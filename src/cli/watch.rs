@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::cli::print::{lag, number};
 use crate::cli::progress::left;
-use crate::commands::view::{View, Views};
+use crate::ops::view::{View, Views};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";

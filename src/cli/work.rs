@@ -3,6 +3,11 @@
 
 use std::sync::Arc;
 
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::waits::of_stream;
+use driftless_core::{model, telemetry};
+use driftless_engine::diff::compare::Difference;
+use driftless_engine::status::Shared;
 use tokio::sync::watch;
 
 use crate::cli::args::{Follow, Verify};
@@ -10,18 +15,12 @@ use crate::cli::exit::Exit;
 use crate::cli::http::{Dashboard, Server};
 use crate::cli::print::Printer;
 use crate::cli::{progress, signals};
-use crate::commands::copy::copy;
-use crate::commands::objects::{ObjectRoute, once};
-use crate::commands::outcome::Verified;
-use crate::commands::run::Pipelines;
-use crate::commands::verify::{Sample, verify};
 use crate::config::Config;
-use crate::engine::diff::compare::Difference;
-use crate::engine::status::Shared;
-use crate::error::{Error, Result};
-use crate::model;
-use crate::telemetry;
-use crate::telemetry::waits::of_stream;
+use crate::ops::copy::copy;
+use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::outcome::Verified;
+use crate::ops::run::Pipelines;
+use crate::ops::verify::{Sample, verify};
 
 pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
     let work = Pipelines::open(&config, &[])?;
@@ -41,7 +40,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
     }
     #[cfg(feature = "journal")]
     if options.target.pipelines.is_empty() {
-        crate::commands::journal::warn_of_unread(&config).await;
+        crate::ops::journal::warn_of_unread(&config).await;
     }
     let running = Box::pin(work.run(Arc::new(config), options.takeover, stopped));
     progress::during(shown, !printer.json, running).await.map(|()| Exit::Done)

@@ -14,14 +14,13 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Slice;
+use driftless_core::timing::Timing;
+use driftless_core::yaml::tree::{self, Value};
+use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 pub use objects::ObjectPipeline;
 pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
-
-use crate::error::{Error, Result};
-use crate::model::Slice;
-use crate::timing::Timing;
-use crate::yaml::tree::{self, Value};
-use crate::yaml::{Context, Environment, Process, Section, expand};
 
 /// The contents of a configuration file. A few fields come from the command line.
 #[derive(Clone, Debug)]

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use driftless_core::error::{Error, Result};
+use driftless_core::yaml::Section;
+use driftless_objects::layout::Layout;
+use driftless_objects::settings::{Settings, TYPE};
+
 use crate::config::pipeline::{Pipeline, read_name, read_parallel};
-use crate::error::{Error, Result};
-use crate::objects::layout::Layout;
-use crate::objects::settings::{Settings, TYPE};
-use crate::yaml::Section;
 
 /// The configuration of a pipeline that copies objects.
 #[derive(Clone, Debug)]

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::endpoint::{Manage, Settings, Side};
+use driftless_core::endpoint::{Manage, Settings, Side};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Slice};
+use driftless_core::yaml::{Secret, Section};
+use driftless_teleport::filter::rules::Rules;
+
 use crate::config::{rules, side};
-use crate::error::{Error, Result};
-use crate::filter::rules::Rules;
-use crate::model::{Layout, Slice};
-use crate::yaml::{Secret, Section};
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
 #[derive(Clone, Debug)]

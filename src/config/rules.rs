@@ -1,12 +1,12 @@
 //! Reads the keys of a pipeline's filter.
 
-use crate::backends::endpoint::Settings;
-use crate::error::Result;
-use crate::filter::classes::Class;
-use crate::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
-use crate::model::Layout;
-use crate::yaml::Section;
-use crate::yaml::section::Scalar;
+use driftless_core::endpoint::Settings;
+use driftless_core::error::Result;
+use driftless_core::model::Layout;
+use driftless_core::yaml::Section;
+use driftless_core::yaml::section::Scalar;
+use driftless_teleport::filter::classes::Class;
+use driftless_teleport::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
 
 /// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
 pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {

@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
-use crate::backends::endpoint::{Settings, Side};
-use crate::backends::{ALL, HAS_ALL_BACKENDS};
-use crate::error::Result;
-use crate::yaml::Section;
+use driftless_core::endpoint::{Settings, Side};
+use driftless_core::error::Result;
+use driftless_core::yaml::Section;
+
+use crate::registry::{ALL, HAS_ALL_BACKENDS};
 
 /// Reads one side of a pipeline.
 pub(super) fn read(pipeline: &Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::error::{Error, Result};
-use crate::timing::{Timing, VARIABLE};
-use crate::yaml::{Environment, units};
+use driftless_core::error::{Error, Result};
+use driftless_core::timing::{Timing, VARIABLE};
+use driftless_core::yaml::{Environment, units};
 
 /// LIMIT: the longest override. Deadlines are sums and multiples of these times, and must not overflow.
 const LONGEST: Duration = Duration::from_secs(86_400);
@@ -28,8 +28,9 @@ pub(super) fn read(environment: &dyn Environment) -> Result<Timing> {
 
 #[cfg(test)]
 mod tests {
+    use driftless_core::error::Fault;
+
     use super::*;
-    use crate::error::Fault;
 
     struct Set(&'static str);
 

@@ -2,17 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use driftless::commands::route::Route;
 use driftless::config::{self, Config};
-use driftless::pool::Pool;
-use driftless::yaml::Process;
+use driftless::ops::route::Route;
+use driftless_core::pool::Pool;
+use driftless_core::yaml::Process;
+use driftless_testkit::audit::Kind::{Dynamodb, Postgresql};
+use driftless_testkit::audit::{APP, Kind, Log, NIL, event, events, item};
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PG_SCHEMA;
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::support::audit::Kind::{Dynamodb, Postgresql};
-use crate::support::audit::{APP, Kind, Log, NIL, event, events, item};
-use crate::support::program::Site;
-use crate::support::teleport::PG_SCHEMA;
-use crate::support::until::PATIENCE;
 
 fn parse(text: &str) -> Result<Config, String> {
     config::parse("clone.yaml", text, &Process).map_err(|error| error.to_string())

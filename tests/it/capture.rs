@@ -1,9 +1,9 @@
 //! `capture` reads a source into its journal. A sink that was down then catches up from the journal.
 
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
 
 /// The number of gaps of the first pipeline, from `status`.
 fn gaps(site: &Site) -> u64 {

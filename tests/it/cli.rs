@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::program::{Finished, Site};
-use crate::support::until::PATIENCE;
+use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::until::PATIENCE;
 
 /// A password that must not appear in any output.
 const PLANTED: &str = "planted-password-in-a-config-51c9";
@@ -322,12 +322,12 @@ fn secrets_from_the_environment_and_from_files_stay_secret() {
     assert!(sentence(&finished).contains("127.0.0.1:1"), "{}", finished.stderr);
 }
 
-#[cfg(feature = "postgresql")]
 mod postgresql {
     //! Errors of a PostgreSQL server.
 
+    use driftless_testkit::pg;
+
     use super::{Site, sentence};
-    use crate::support::pg;
 
     #[test]
     fn a_refused_login_and_an_unreachable_host_have_different_exit_codes() {
@@ -461,4 +461,15 @@ fn a_second_configuration_with_the_same_name_is_refused() {
         refused.stderr
     );
     assert!(running.stop(PATIENCE).success());
+}
+
+#[test]
+fn an_invalid_configuration_exits_with_2_and_one_line() {
+    let site = Site::new("refused", "src: {type: sqlite}\ndst: {type: sqlite, path: /b}");
+    let finished = site.run("check", &[]);
+    assert_eq!(finished.code, Some(2), "{}", finished.stderr);
+    assert!(finished.stderr.contains("path") && finished.stderr.lines().count() == 1, "{}", finished.stderr);
+    let status = site.start("run", &[]).ended(PATIENCE);
+    assert_eq!(status.code(), Some(2));
+    assert!(site.log().matches("path").count() == 2, "the log has the errors of both commands: {}", site.log());
 }

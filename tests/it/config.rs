@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
-use driftless::backends::endpoint::settings_of;
-use driftless::backends::etcd::settings::EtcdSettings;
-use driftless::backends::{dynamodb, postgres, sqlite};
 use driftless::config::{self, Config, Lanes};
-use driftless::filter::classes::Class;
-use driftless::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
-use driftless::model::Layout;
-use driftless::yaml::Environment;
+use driftless_core::endpoint::settings_of;
+use driftless_core::model::Layout;
+use driftless_core::yaml::Environment;
+use driftless_dynamodb as dynamodb;
+use driftless_etcd::settings::EtcdSettings;
+use driftless_postgres as postgres;
+use driftless_sqlite as sqlite;
+use driftless_teleport::filter::classes::Class;
+use driftless_teleport::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
 
 struct Fake;
 
@@ -33,7 +35,7 @@ impl Environment for Fake {
 
 fn parse(text: &str) -> Result<Config, String> {
     config::parse("clone.yaml", text, &Fake).map_err(|error| {
-        assert_eq!(error.fault(), driftless::error::Fault::Config);
+        assert_eq!(error.fault(), driftless_core::error::Fault::Config);
         error.to_string()
     })
 }

@@ -3,18 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use driftless_testkit::boto::{DynamoDb, simulated};
+use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, SqliteDb};
+use driftless_testkit::until::until;
+use driftless_testkit::{etcd, pg};
 use serde_json::{Value, json};
 
-use crate::support::boto::{DynamoDb, simulated};
-use crate::support::etcd;
-use crate::support::etcddb::EtcdDb;
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{PgDb, SqliteDb};
-use crate::support::until::until;
-
 fn teleport() -> PathBuf {
-    let stand_in = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/support/teleport.py");
+    let stand_in = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/teleport.py");
     std::env::var_os("TELEPORT").map_or_else(stand_in, PathBuf::from)
 }
 

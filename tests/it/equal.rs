@@ -1,9 +1,9 @@
 //! What `verify` calls equal, checked with `psql`: it never reports equality for data that it has not compared.
 
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::PgDb;
-use crate::support::until::PATIENCE;
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::until::PATIENCE;
 
 /// Two databases, the source with these tables, and a site that copies the tables that match `patterns`.
 fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, Site) {

@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{FUTURE, Item, assert_same, expected, now_us, uuid};
+use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 use crate::prove::sides::Side;
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{FUTURE, Item, assert_same, expected, now_us, uuid};
-use crate::support::until::PATIENCE;
 
 /// A route between two stores, with a folder for SQLite files.
 struct Route {
@@ -48,7 +48,6 @@ impl Route {
         match &self.sink {
             Side::Sqlite(db) => db.folder.clone(),
             Side::Pg(db) => db.server.data.clone(),
-            #[cfg(feature = "etcd")]
             _ => panic!("this test does not use that backend"),
         }
     }
@@ -71,7 +70,6 @@ pub fn put(side: &Side, item: &Item) {
     match side {
         Side::Sqlite(db) => db.put(item),
         Side::Pg(db) => db.put(item),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -80,7 +78,6 @@ pub fn delete(side: &Side, key: &str) {
     match side {
         Side::Sqlite(db) => db.delete(key),
         Side::Pg(db) => db.delete(key),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -104,7 +101,6 @@ pub fn dumped(sink: &Side) -> String {
             .args(["-h", &db.server.data.parent().unwrap().display().to_string(), "-p", &db.server.port.to_string()])
             .args(["-U", "postgres", &db.name])
             .output(),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
     .unwrap();

@@ -2,18 +2,18 @@
 //! not changed for two minutes. The copy must have everything by then, even after a restart. And `promote` must
 //! not wait for that region, whatever the running process is doing.
 
+use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::simulated::Simulated;
+use driftless_testkit::sqlite::Locked;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items};
+use driftless_testkit::timing::timing;
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::promote::{cluster_items, receipt};
-use crate::sqlite::Locked;
-use crate::support::etcd::{self, Proxy, Weather};
-use crate::support::etcddb::EtcdDb;
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::simulated::Simulated;
-use crate::support::teleport::{Item, PgDb, SqliteDb, items};
-use crate::support::timing::timing;
-use crate::support::until::PATIENCE;
 
 /// A source and the proxy in front of it.
 struct Region {
@@ -228,7 +228,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
     });
     for source in SOURCES {
         let each = all.iter().filter(|one| one.0 == source).map(|(_, moment, took)| format!("{moment} s: {took:.1} s"));
-        crate::support::scale::figure("7.2", source, each.collect::<Vec<_>>().join(", "));
+        driftless_testkit::scale::figure("7.2", source, each.collect::<Vec<_>>().join(", "));
     }
     assert!(all.iter().all(|(_, _, took)| *took < 10.0), "{all:?}");
 }

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::program::Finished;
+use driftless_testkit::program::Finished;
 
 const PLANTED: &str = "planted-password-of-init-7e21";
 

@@ -4,13 +4,12 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::PLANTED;
+use driftless_testkit::secrets::leaks;
+use driftless_testkit::teleport::{Item, SqliteDb, items, uuid};
+use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
-
-use crate::support::program::{Running, Site};
-use crate::support::scale::PLANTED;
-use crate::support::secrets::leaks;
-use crate::support::teleport::{Item, SqliteDb, items, uuid};
-use crate::support::until::PATIENCE;
 
 /// A source with one sink for each name, and its journal.
 struct Captured {

@@ -1,14 +1,13 @@
 //! P11: driftless never writes to a destination on which an auth server runs.
 
+use driftless_testkit::boto::{DynamoDb, simulated};
+use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::pg;
+use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
-
-use crate::support::boto::{DynamoDb, simulated};
-use crate::support::etcd::{self, Proxy, Weather};
-use crate::support::etcddb::EtcdDb;
-use crate::support::pg;
-use crate::support::program::{Finished, Site};
-use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
-use crate::support::until::PATIENCE;
 
 fn item(key: &str, value: &[u8], expires: Option<i128>) -> Item {
     Item { key: key.into(), value: Some(value.to_vec()), expires, revision: REVISION.into() }

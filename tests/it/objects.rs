@@ -6,12 +6,11 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use driftless::objects::store::Upload;
+use driftless_objects::store::Upload;
+use driftless_testkit::program::Site;
+use driftless_testkit::s3::{S3, assert_same, contents, pipeline, session, site};
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::support::program::Site;
-use crate::support::s3::{S3, assert_same, contents, pipeline, session, site};
-use crate::support::until::PATIENCE;
 
 fn uri(folder: &Path) -> String {
     format!("file://{}", folder.display())
@@ -88,7 +87,7 @@ fn forged_version_does_not_reach_the_copy() {
     assert_eq!(s3.versions("copy"), keys);
     assert_eq!(keys.map(|key| s3.text("copy", key)), ["genuine"; 3]);
     assert!(verified["unseen"].to_string().contains("2 objects have later versions at the source"), "{verified}");
-    crate::support::scale::figure(
+    driftless_testkit::scale::figure(
         "9.5",
         "forged",
         "3 recordings forged and 1 deleted: the copy has only the genuine 4",
@@ -126,9 +125,9 @@ async fn stores_refuse_to_replace_an_object() {
     let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
     let keys = "', access_key: test, secret_key: planted-aws-secret }";
     let yaml = pipeline("recordings", &s3.uri("copy"), &uri(dir.path())).replacen("' }", keys, 1);
-    let config = driftless::config::parse("clone.yaml", &yaml, &driftless::yaml::Process).unwrap();
+    let config = driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
     for settings in [&config.object_pipelines[0].src, &config.object_pipelines[0].dst] {
-        let store = driftless::objects::open(settings).unwrap();
+        let store = driftless_objects::open(settings).unwrap();
         store.make().await.unwrap();
         let upload = Upload { name: "a.tar".into(), id: store.begin("a.tar").await.unwrap() };
         let part = store.put_part(&upload, 0, 0, "second".into()).await.unwrap();

@@ -5,11 +5,11 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::figure;
-use crate::support::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::figure;
+use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
 
 const LIMIT: u64 = 64 << 20;
 

@@ -1,15 +1,14 @@
 //! P12: `check` names what `run` and `clone` refuse, in the same words. It also reports schema objects that the
 //! destination lacks.
 
+use driftless_testkit::dynamodb::{Service, simulator_at, teleport_table};
+use driftless_testkit::etcd;
+use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::teleport::{PgDb, SqliteDb, items};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
-
-use crate::support::dynamodb::{Service, simulator_at, teleport_table};
-use crate::support::etcd;
-use crate::support::etcddb::EtcdDb;
-use crate::support::pg::{self, Pg};
-use crate::support::program::{Finished, Site};
-use crate::support::teleport::{PgDb, SqliteDb, items};
-use crate::support::until::PATIENCE;
 
 /// A pipeline that must be refused, and the words that give the reason.
 struct Refused {
@@ -335,7 +334,7 @@ fn a_wrong_clock_is_reported_before_anything_expires() {
     let mut teleport = teleport_table("clocked");
     teleport["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
     assert_eq!(service.call("CreateTable", &teleport).status, 200);
-    let mut item = crate::support::dynamodb::teleport_key("/nodes/x");
+    let mut item = driftless_testkit::dynamodb::teleport_key("/nodes/x");
     item["Value"] = json!({"B": "dg=="});
     assert_eq!(service.call("PutItem", &json!({"TableName": "clocked", "Item": item})).status, 200);
     let folder = tempfile::tempdir().unwrap();

@@ -3,15 +3,14 @@
 
 use std::process::Command;
 
+use driftless_testkit::boto::{DynamoDb, simulated};
+use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::pg;
+use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::support::boto::{DynamoDb, simulated};
-use crate::support::etcd::{self, Proxy, Weather};
-use crate::support::etcddb::EtcdDb;
-use crate::support::pg;
-use crate::support::program::{Finished, Site};
-use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
-use crate::support::until::PATIENCE;
 
 const CLUSTER: &str = "example.com";
 

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::promote::{cluster_items, item};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{PgDb, SqliteDb, now_us};
-use crate::support::until::PATIENCE;
 
 fn site(name: &str, src: &str, dst: &str, settings: &str) -> Site {
     Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n{settings}"))

@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
 
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
 
 #[test]
 fn a_repair_returns_only_when_it_is_durable() {

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use driftless_testkit::pg;
+use driftless_testkit::scale::PLANTED;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us, uuid};
+use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 use crate::restore::{Db, Past};
-use crate::support::pg;
-use crate::support::scale::PLANTED;
-use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us, uuid};
-use crate::support::until::PATIENCE;
 
 /// A destination with the state of a moment.
 fn restored(past: &Past, name: &str, moment: usize) -> Db {

@@ -1,13 +1,12 @@
 //! `restore` recreates the state of any moment from a journal. The result must match what the source's own
 //! tools showed then.
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{PLANTED, pick};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
+use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
-
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{PLANTED, pick};
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
-use crate::support::until::PATIENCE;
 
 /// A SQLite or PostgreSQL backend.
 pub enum Db {

@@ -4,13 +4,14 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::pgconn;
+use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::pg_tls;
+use driftless_testkit::program::Site;
+use driftless_testkit::secrets::{CANARY, leaks, of_driftless};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
+use driftless_testkit::until::PATIENCE;
+
 use crate::prove::sides::Side;
-use crate::support::pg::{self, Pg};
-use crate::support::program::Site;
-use crate::support::secrets::{CANARY, leaks, of_driftless};
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
-use crate::support::until::PATIENCE;
 
 /// Fails if a secret has leaked from a site's programs, from their pages, or from servers because of them.
 fn assert_silent(site: &Site, servers: &[&Pg]) {
@@ -78,7 +79,6 @@ fn route(route: &str, source: &Side, sink: &Side) {
     match source {
         Side::Sqlite(db) => db.run("delete from events;"),
         Side::Pg(_) => drop(site.done("drop-slot", &[])),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
     let program = site.start("run", &[]);
@@ -108,7 +108,6 @@ fn put(side: &Side, key: &str, n: u64) {
     match side {
         Side::Sqlite(db) => db.put(&item),
         Side::Pg(db) => db.put(&item),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -117,7 +116,6 @@ fn delete(side: &Side, key: &str) {
     match side {
         Side::Sqlite(db) => db.delete(key),
         Side::Pg(db) => db.delete(key),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -218,11 +216,11 @@ fn unusable(folder: &Path) -> Vec<String> {
         format!("host=127.0.0.1 port={port} user=unknown password=planted-wrong dbname=nothing"),
         format!("host=127.0.0.1 port={port} user=postgres password=planted-wrong sslmode=require"),
         format!("host=0.0.0.0 port={port} user=postgres password={} dbname=postgres", pg::PASSWORD),
-        pgconn::secured("scram_user", "password=planted-wrong sslmode=require"),
-        pgconn::secured("scram_user", "password=planted-wrong sslmode=verify-full"),
-        pgconn::secured("scram_user", "password=planted-wrong sslmode=verify-full sslrootcert=CERTS/other.crt"),
-        pgconn::secured("scram_user", &format!("password=planted-wrong sslmode=verify-ca sslrootcert={garbage}")),
-        pgconn::secured("cert_user", &format!("sslmode=require sslcert=CERTS/client.crt sslkey={garbage}")),
+        pg_tls::secured("scram_user", "password=planted-wrong sslmode=require"),
+        pg_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full"),
+        pg_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full sslrootcert=CERTS/other.crt"),
+        pg_tls::secured("scram_user", &format!("password=planted-wrong sslmode=verify-ca sslrootcert={garbage}")),
+        pg_tls::secured("cert_user", &format!("sslmode=require sslcert=CERTS/client.crt sslkey={garbage}")),
     ]);
     all
 }
@@ -248,7 +246,7 @@ fn an_unusable_connection_string_is_never_repeated() {
             }
         }
     }
-    assert_silent(&site, &[pg::primary(), &pgconn::secure().pg]);
+    assert_silent(&site, &[pg::primary(), &pg_tls::secure().pg]);
 }
 
 #[test]

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use driftless_testkit::boto::{Dynamo, DynamoDb, lines, simulated};
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::support::boto::{Dynamo, DynamoDb, lines, simulated};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
 
 /// The differences between a source and an older state of it: changed, missing and additional items.
 struct Drift {

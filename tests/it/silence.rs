@@ -5,13 +5,12 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
 
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::support::etcd::{Proxy, Weather};
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
 
 /// The limit after which a source counts as silent, in seconds, in the tests of that limit.
 const SILENCE: f64 = 3.0;

@@ -6,15 +6,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde_json::Value;
-
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{PLANTED, pick};
-use crate::support::teleport::{
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{PLANTED, pick};
+use driftless_testkit::teleport::{
     Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us, uuid,
 };
-use crate::support::until::PATIENCE;
+use driftless_testkit::until::PATIENCE;
+use serde_json::Value;
 
 enum Source {
     Sqlite(SqliteDb),

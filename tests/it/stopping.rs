@@ -1,10 +1,10 @@
 //! A process that was told to stop, and still finishes its writes to the sink.
 
-use crate::sqlite::Locked;
-use crate::support::program::{Site, get};
-use crate::support::teleport::{Item, SqliteDb, assert_same, items, now_us};
-use crate::support::until::PATIENCE;
-use crate::support::{port, until::until};
+use driftless_testkit::port;
+use driftless_testkit::program::{Site, get};
+use driftless_testkit::sqlite::Locked;
+use driftless_testkit::teleport::{Item, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
 
 #[test]
 fn a_stopping_process_reports_its_health_until_it_ends() {

@@ -1,12 +1,11 @@
 //! Rows are deleted from a destination only if the source once had them, or if the operator allows it.
 
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::program::{Finished, Running, Site};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{boto, etcd, pg};
 use serde_json::json;
-
-use crate::support::etcd::{Proxy, Weather};
-use crate::support::program::{Finished, Running, Site};
-use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us};
-use crate::support::until::PATIENCE;
-use crate::support::{boto, etcd, pg};
 
 const ROWS: &str = "select string_agg(id || v, ',' order by id) from t";
 

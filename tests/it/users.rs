@@ -5,12 +5,12 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use driftless::objects::layout::UNFINISHED;
+use driftless_objects::layout::UNFINISHED;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{SqliteDb, items};
+use driftless_testkit::until::PATIENCE;
 
 use crate::promote::cluster_items;
-use crate::support::program::Site;
-use crate::support::teleport::{SqliteDb, items};
-use crate::support::until::PATIENCE;
 
 /// A user without an account.
 const SERVICE: u32 = 61_234;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{File, files, report, root};
 
 fn documents() -> Vec<File> {
-    files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs", "benches", "simulator"], ".md")
+    files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs", "benches", "crates"], ".md")
 }
 
 /// The target of each `[text](target)`, with its line number.
@@ -71,10 +71,10 @@ fn code_paths_in_documents_exist() {
     for file in documents() {
         for (number, line) in file.text.lines().enumerate() {
             for quoted in line.split('`').skip(1).step_by(2) {
-                let ours = ["src/", "tests/", "benches/", "scripts/", "docs/", "simulator/", ".ci/"]
+                let ours = ["src/", "tests/", "benches/", "scripts/", "docs/", "crates/", ".ci/"]
                     .iter()
                     .any(|top| quoted.starts_with(top));
-                // A pattern (`src/backends/*/wire.rs`, `docs/decisions/NNNN-…`) or a test's path is no file name.
+                // A pattern (`crates/*/src`, `docs/decisions/NNNN-…`) or a test's path is no file name.
                 let plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-'));
                 if ours && plain && !root().join(quoted).exists() {
                     findings.push(format!("{}:{}: there is no {quoted}", file.path, number + 1));
@@ -134,9 +134,8 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
         "has",
     ];
     let mut keys = BTreeSet::new();
-    let settings =
-        files(&["src/backends", "src/objects"], ".rs").into_iter().filter(|file| file.path.ends_with("/settings.rs"));
-    for file in files(&["src/config", "src/yaml"], ".rs").into_iter().chain(settings) {
+    let settings = files(&["crates"], ".rs").into_iter().filter(|file| file.path.ends_with("/settings.rs"));
+    for file in files(&["src/config", "crates/core/src/yaml"], ".rs").into_iter().chain(settings) {
         // Keys in tests do not count.
         let text = file.text.split("#[cfg(test)]").next().unwrap();
         for method in READS {
@@ -168,9 +167,9 @@ fn each_configuration_key_is_described() {
     );
 }
 
-/// The names of all metrics. Each is a constant in `src/telemetry.rs`.
+/// The names of all metrics. Each is a constant in `crates/core/src/telemetry.rs`.
 fn metrics() -> BTreeSet<String> {
-    let text = std::fs::read_to_string(root().join("src/telemetry.rs")).unwrap();
+    let text = std::fs::read_to_string(root().join("crates/core/src/telemetry.rs")).unwrap();
     let text = text.split("#[cfg(test)]").next().unwrap();
     text.lines()
         .filter(|line| line.trim_start().starts_with("pub const"))
@@ -183,11 +182,13 @@ fn metrics() -> BTreeSet<String> {
 #[test]
 fn metric_names_are_defined_only_in_telemetry() {
     let mut findings = Vec::new();
-    for (path, source) in crate::sources().iter().filter(|(path, _)| path != "src/telemetry.rs") {
+    for (path, source) in crate::sources().iter().filter(|(path, _)| path != "crates/core/src/telemetry.rs") {
         for (number, line) in source.product() {
             let registers = ["counter!(\"", "gauge!(\"", "histogram!(\""].iter().any(|call| line.code.contains(call));
             if registers {
-                findings.push(format!("{path}:{number}: names a metric; take the constant of src/telemetry.rs"));
+                findings.push(format!(
+                    "{path}:{number}: names a metric; take the constant of crates/core/src/telemetry.rs"
+                ));
             }
         }
     }
@@ -284,10 +285,10 @@ fn each_promise_is_quoted_by_a_test() {
         .filter_map(|line| line[2..].split_whitespace().next())
         .collect();
     assert_eq!(promises.len(), 12, "the README's promises are no longer found where this test looks: {promises:?}");
-    let mut tests = files(&["tests/it", "tests/sim", "scripts"], "");
+    let mut tests = files(&["tests/it", "scripts"], "");
     // Of the product's files, only their tests count.
-    for mut file in files(&["src"], ".rs") {
-        if !file.path.ends_with("tests.rs") {
+    for mut file in files(&["src", "crates"], ".rs") {
+        if !file.path.ends_with("tests.rs") && !file.path.contains("/tests/") {
             file.text = file.text.split_once("#[cfg(test)]").map_or(String::new(), |(_, tests)| tests.to_owned());
         }
         tests.push(file);
@@ -302,7 +303,10 @@ fn each_invariant_is_quoted_in_the_code() {
     let numbers: Vec<&str> =
         text.lines().filter_map(|line| line.strip_prefix("### Invariant ")?.split(':').next()).collect();
     assert_eq!(numbers.len(), 4, "the invariants are no longer found where this test looks: {numbers:?}");
-    let code: Vec<String> = files(&["src"], ".rs").into_iter().map(|file| file.text.to_lowercase()).collect();
+    let code: Vec<String> = files(&["crates/engine/src", "crates/core/src"], ".rs")
+        .into_iter()
+        .map(|file| file.text.to_lowercase())
+        .collect();
     let kept = |number: &str| code.iter().any(|text| quotes(text, &format!("invariant {number}")));
     report(
         numbers.iter().filter(|n| !kept(n)).map(|n| format!("ARCHITECTURE.md: nothing quotes invariant {n}")).collect(),

@@ -1,12 +1,12 @@
-//! Checks style and layering, so that reviewers do not have to.
+//! Checks style, so that reviewers do not have to.
 //!
-//! These tests check what the compiler and clippy cannot see: imports between layers, clocks and I/O in pure files,
+//! These tests check what the compiler and clippy cannot see: clocks and I/O in pure files,
 //! lengths, words, and documents that no longer match the code. Each test prints all its findings, one per line, as
 //! `file:line: what is wrong`.
 #![allow(clippy::unwrap_used, missing_docs)] // A failing test panics.
 
 mod docs;
-mod layers;
+mod effects;
 mod lines;
 mod mutants;
 mod shape;
@@ -48,12 +48,14 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
 
 /// The parsed files of driftless itself.
 pub fn sources() -> Vec<&'static (String, Source)> {
-    rust(&["src"])
+    programs().into_iter().filter(|(path, _)| !path.starts_with("crates/dynamodb-simulator/")).collect()
 }
 
-/// The parsed files of all programs.
+/// The parsed files of all programs, and of the reference backend.
 pub fn programs() -> Vec<&'static (String, Source)> {
-    rust(&["src", "simulator/src"])
+    let is_for_tests =
+        |path: &str| path.contains("/tests/") || (path.contains("/testkit/") && !path.contains("/memory/"));
+    rust(&["src", "crates"]).into_iter().filter(|(path, _)| !is_for_tests(path)).collect()
 }
 
 /// The parsed Rust files in these places.
@@ -67,7 +69,7 @@ pub fn rust(places: &[&str]) -> Vec<&'static (String, Source)> {
             }
             (file.path, source)
         };
-        files(&["src", "simulator", "tests", "benches"], ".rs").into_iter().map(parse).collect()
+        files(&["src", "crates", "tests", "benches"], ".rs").into_iter().map(parse).collect()
     });
     PARSED.iter().filter(|(path, _)| places.iter().any(|place| Path::new(path).starts_with(place))).collect()
 }

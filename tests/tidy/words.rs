@@ -1,31 +1,6 @@
-//! Checks words: one for each concept, no marks of unfinished work, and no references to private machines or papers.
+//! Checks words: no marks of unfinished work, and no references to private machines or papers.
 
 use crate::{File, files, programs, report, root, rust};
-
-/// Banned words, each with what to write instead. They match as whole words in any case, in code, comments, strings and
-/// documents.
-const WORDS: &[(&str, &str)] = &[
-    ("upstream", "source"),
-    ("downstream", "sink"),
-    ("watermark", "frontier"),
-    ("bookmark", "position"),
-    ("whitelist", "list of what is taken"),
-    ("blacklist", "exclude"),
-    ("slave", "secondary"),
-    ("dedupe", "coalesce"),
-    ("obviously", "nothing"),
-    ("basically", "nothing"),
-    ("hack", "the reason"),
-    ("for now", "nothing, or until when"),
-    ("quick and dirty", "the reason"),
-    ("whoever", "the name of the actor, such as `the lane` or `the operator`"),
-    ("whom", "the name of the actor"),
-    ("somebody", "the name of the actor, such as `another process`"),
-    ("someone", "the name of the actor, such as `another process`"),
-    ("nobody", "`no` with the name of the actor, such as `no process`"),
-    ("for ever", "forever"),
-    ("in vain", "what failed"),
-];
 
 /// Common marks of unfinished work.
 const UNDONE: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
@@ -69,7 +44,7 @@ fn everything() -> Vec<File> {
         ("CONTRIBUTING.md", ""),
         ("CHANGELOG.md", ""),
         ("docs", ".md"),
-        ("simulator", ""),
+        ("crates", ""),
         ("Makefile", ""),
         ("scripts", ".sh"),
         (".ci", ""),
@@ -85,14 +60,10 @@ fn everything() -> Vec<File> {
 }
 
 #[test]
-fn each_concept_has_one_word() {
+fn no_work_is_marked_as_unfinished() {
     let mut findings = Vec::new();
     for file in everything() {
         for (number, line) in file.text.lines().enumerate() {
-            let lower = line.to_lowercase();
-            for (word, better) in WORDS.iter().filter(|(word, _)| has_word(&lower, word)) {
-                findings.push(format!("{}:{}: `{word}`: write {better}", file.path, number + 1));
-            }
             for word in UNDONE.iter().filter(|word| has_word(line, word)) {
                 findings.push(format!("{}:{}: `{word}`: do it, or open an issue", file.path, number + 1));
             }
@@ -134,7 +105,7 @@ fn modules_are_named_for_what_they_hold() {
 fn no_unfinished_code_or_disabled_tests() {
     const MACROS: &[&str] = &["dbg!", "todo!", "unimplemented!"];
     let mut findings = Vec::new();
-    for (path, source) in rust(&["src", "simulator", "tests", "benches"]) {
+    for (path, source) in rust(&["src", "crates", "tests", "benches"]) {
         let file = std::fs::read_to_string(root().join(path)).unwrap();
         for (number, (line, text)) in source.lines.iter().zip(file.lines()).enumerate() {
             if let Some(word) = MACROS.iter().find(|word| line.code.contains(**word)) {

@@ -5,9 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc::{Receiver, channel};
 
-use crate::support::program::Site;
-use crate::support::teleport::{SqliteDb, items};
-use crate::support::until::PATIENCE;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{SqliteDb, items};
+use driftless_testkit::until::PATIENCE;
 
 /// Starts a server that refuses every request. Returns its port and the `Authorization` header of each request.
 fn doorman() -> (u16, Receiver<String>) {

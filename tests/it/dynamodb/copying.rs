@@ -1,14 +1,13 @@
 //! `clone`, `verify`, `check` and `run` of the real program between DynamoDB and the other backends. Only independent
 //! programs inspect the results.
 
-use crate::support::boto::{self, DynamoDb, Lines, assert_exact, server, simulated};
-use crate::support::etcd;
-use crate::support::etcddb::{self, EtcdDb};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{figure, long, pick};
-use crate::support::teleport::{Item, PgDb, SqliteDb, hex, items, now_us};
-use crate::support::until::PATIENCE;
+use driftless_testkit::boto::{self, DynamoDb, Lines, assert_exact, server, simulated};
+use driftless_testkit::etcddb::{self, EtcdDb};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, long, pick};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, hex, items, now_us};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{etcd, pg};
 
 fn count() -> usize {
     pick(if long() { 1_500 } else { 250 }, 50_000)

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aws_sdk_dynamodbstreams::types::{AttributeValue, ShardIteratorType};
+use driftless_testkit::boto::{DynamoDb, lines, simulated};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::prove::sides::{Side, Writer};
-use crate::support::boto::{DynamoDb, lines, simulated};
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{items, now_us};
-use crate::support::until::PATIENCE;
 
 /// All values of each key, in order, from the table's own stream. `None` is a delete.
 async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {

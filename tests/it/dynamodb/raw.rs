@@ -1,81 +1,11 @@
 //! Any table, copied unchanged: every type of attribute and key, indexes and settings.
 
-use driftless::backends::dynamodb::{Access, DynamoSink, DynamoStore, Role};
-use driftless::error::Fault;
-use driftless::model::{Batch, Layout, PartitionId, Position, Steps};
-use driftless::sink::Sink as _;
-use driftless::store::Store as _;
+use driftless_testkit::attributes::{audit, event, everything, put, put_at, sorted_at};
+use driftless_testkit::boto::{Dynamo, bytes, name, server, simulated};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::pick;
+use driftless_testkit::teleport::now_us;
 use serde_json::{Value, json};
-
-use super::writing::{blocking, claim};
-use crate::support::boto::{Dynamo, bytes, name, server, simulated};
-use crate::support::program::Site;
-use crate::support::scale::pick;
-use crate::support::teleport::now_us;
-
-/// Creates Teleport's table of audit events, with its index.
-fn audit(table: &str) {
-    server().call("create_table", &json!({
-        "TableName": table,
-        "AttributeDefinitions": [
-            {"AttributeName": "SessionID", "AttributeType": "S"}, {"AttributeName": "EventIndex", "AttributeType": "N"},
-            {"AttributeName": "CreatedAtDate", "AttributeType": "S"}, {"AttributeName": "CreatedAt", "AttributeType": "N"}],
-        "KeySchema": [
-            {"AttributeName": "SessionID", "KeyType": "HASH"}, {"AttributeName": "EventIndex", "KeyType": "RANGE"}],
-        "GlobalSecondaryIndexes": [{
-            "IndexName": "timesearchV2", "Projection": {"ProjectionType": "ALL"},
-            "KeySchema": [
-                {"AttributeName": "CreatedAtDate", "KeyType": "HASH"}, {"AttributeName": "CreatedAt", "KeyType": "RANGE"}],
-            "ProvisionedThroughput": {"ReadCapacityUnits": 10, "WriteCapacityUnits": 12}}],
-        "ProvisionedThroughput": {"ReadCapacityUnits": 10, "WriteCapacityUnits": 11},
-    }));
-    let expiry = json!({"Enabled": true, "AttributeName": "Expires"});
-    server().call("update_time_to_live", &json!({"TableName": table, "TimeToLiveSpecification": expiry}));
-}
-
-fn event(n: usize) -> Value {
-    json!({
-        "SessionID": {"S": format!("session-{}", n / 7)}, "EventIndex": {"N": (n % 7).to_string()},
-        "EventType": {"S": "user.login"}, "CreatedAt": {"N": (1_775_044_800 + n).to_string()},
-        "CreatedAtDate": {"S": "2026-04-01"}, "EventNamespace": {"S": "default"},
-        "FieldsMap": {"M": {"uid": {"S": format!("{n}")}, "deep": {"L": [{"M": {"n": {"N": "1.5"}}}]}}},
-        "Expires": {"N": "4102444800"},
-    })
-}
-
-/// Attributes of every type, unusual values included.
-pub fn everything() -> Vec<(&'static str, Value)> {
-    let digits = "3.1415926535897932384626433832795028841";
-    vec![
-        ("text", json!({"S": "ÿ\u{1F511}"})),
-        ("empty text", json!({"S": ""})),
-        ("number", json!({"N": digits})),
-        ("large", json!({"N": "9.9999999999999999999999999999999999999E+125"})),
-        ("small", json!({"N": "-1E-130"})),
-        ("bytes", bytes(&[0, 255, 10])),
-        ("no bytes", bytes(b"")),
-        ("true", json!({"BOOL": true})),
-        ("null", json!({"NULL": true})),
-        ("texts", json!({"SS": ["b", "a", ""]})),
-        ("numbers", json!({"NS": ["-1", "1E2", digits]})),
-        ("many bytes", json!({"BS": [{"bytes": "AP8="}, {"bytes": ""}]})),
-        ("map", json!({"M": {"inner": {"M": {"list": {"L": [{"N": "0"}, {"NULL": true}, {"M": {}}, {"L": []}]}}}}})),
-    ]
-}
-
-fn put(table: &str, items: &[Value]) {
-    put_at(server(), table, items);
-}
-
-/// Puts items into a table of a server.
-pub fn put_at(server: &Dynamo, table: &str, items: &[Value]) {
-    for part in items.chunks(25) {
-        let requests: Vec<_> = part.iter().map(|item| json!({"PutRequest": {"Item": item}})).collect();
-        let mut with = json!({"RequestItems": {}});
-        with["RequestItems"][table] = json!(requests);
-        server.call("batch_write_item", &with);
-    }
-}
 
 fn keyed(keys: &Value) -> Value {
     let mut item = keys.clone();
@@ -83,51 +13,6 @@ fn keyed(keys: &Value) -> Value {
         item[name] = value;
     }
     item
-}
-
-/// Splits a number into sign, digits and power of ten, so that `1E2` and `100.0` are equal.
-fn number(text: &str) -> (bool, String, i32) {
-    let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
-    let (mantissa, power) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let digits = format!("{whole}{part}");
-    let power: i32 = power.parse::<i32>().unwrap() - i32::try_from(part.len()).unwrap();
-    let digits = digits.trim_start_matches('0');
-    let kept = digits.trim_end_matches('0');
-    match kept {
-        "" => (false, "0".into(), 0),
-        kept => (negative, kept.into(), power + i32::try_from(digits.len() - kept.len()).unwrap()),
-    }
-}
-
-/// All items of a table in a canonical form: items and sets are sorted, numbers are normalized. DynamoDB Local returns
-/// numbers within maps and lists as they were written, and the service does not document its format.
-pub fn sorted_at(server: &Dynamo, table: &str) -> Vec<String> {
-    fn plain(value: &mut Value) {
-        match value {
-            Value::Object(all) => {
-                if let Some(Value::String(text)) = all.get_mut("N") {
-                    *text = format!("{:?}", number(text));
-                }
-                if let Some(Value::Array(set)) = all.get_mut("NS") {
-                    set.iter_mut().for_each(|one| *one = json!(number(one.as_str().unwrap())));
-                }
-                for set in ["SS", "NS", "BS"] {
-                    if let Some(Value::Array(set)) = all.get_mut(set) {
-                        set.sort_by_key(ToString::to_string);
-                    }
-                }
-                all.values_mut().for_each(plain);
-            }
-            Value::Array(all) => all.iter_mut().for_each(plain),
-            _ => {}
-        }
-    }
-    let mut items = server.items(table);
-    items.iter_mut().for_each(plain);
-    let mut all: Vec<String> = items.iter().map(ToString::to_string).collect();
-    all.sort();
-    all
 }
 
 fn sorted(table: &str) -> Vec<String> {
@@ -323,54 +208,4 @@ fn deletion_protection_and_throughput_limits_are_copied() {
         copy["OnDemandThroughput"]["MaxWriteRequestUnits"], 400,
         "transactional writes take twice the units: {copy}"
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn commit_limits_shrink_after_the_table_was_created() {
-    let (from, to) = (name("events"), name("events"));
-    let made = from.clone();
-    blocking(move || audit(&made)).await;
-    let side = |role, table: &str| {
-        Access::new(&driftless::backends::dynamodb::Options { layout: Layout::Raw, ..server().options(role, table) })
-    };
-    let tables = DynamoStore::new(&side(Role::Source, &from)).tables().await.unwrap();
-    let sink = DynamoSink::new(&side(Role::Sink, &to));
-    drop(sink.claim(&claim("fitting", None)).await.unwrap());
-    let before = sink.limits();
-    let again = sink.prepare(&tables, true).await.unwrap_err();
-    assert_eq!(again.fault(), Fault::Transient, "{again}");
-    // After a new claim, `prepare` succeeds.
-    drop(sink.claim(&claim("fitting", Some(1))).await.unwrap());
-    let after = sink.limits();
-    assert!(after.changes < before.changes && after.bytes < before.bytes, "{after:?}");
-    sink.prepare(&tables, true).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_segmented_scan_resumes_after_any_row_without_repeats() {
-    let table = name("events");
-    audit(&table);
-    put(&table, &(0..pick(100, 400)).map(event).collect::<Vec<_>>());
-    let mut options = server().options(Role::Source, &table);
-    options.layout = Layout::Raw;
-    let mut seen = std::collections::BTreeSet::new();
-    // A new store for each page simulates a restarted process.
-    let ranges = DynamoStore::new(&Access::new(&options)).ranges(4).await.unwrap();
-    for range in ranges {
-        let mut after = Position::Start;
-        while after != Position::End {
-            let store = DynamoStore::new(&Access::new(&options));
-            let range = store.range(&range.name).await.unwrap();
-            let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
-            let page = store.scan(&range, &after, page, 3_000).await.unwrap();
-            assert_eq!(page.steps, Steps::Cursor);
-            assert!(*page.upto() > after, "each page advances");
-            after = page.upto().clone();
-            for row in page.rows() {
-                assert!(seen.insert(row.key.to_vec()), "each row is scanned once");
-            }
-        }
-    }
-    assert_eq!(seen.len(), pick(100, 400));
 }

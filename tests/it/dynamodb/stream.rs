@@ -3,14 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use driftless_testkit::boto::{self, DynamoDb, name, server};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::full;
+use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
-
-use crate::support::boto::{self, DynamoDb, name, server};
-use crate::support::program::Site;
-use crate::support::scale::full;
-use crate::support::simulated::{Simulated, TABLE};
-use crate::support::teleport::{SqliteDb, items, now_us};
-use crate::support::until::PATIENCE;
 
 fn site(name: &str, src: &str, dst: &str) -> Site {
     Site::new(&format!("dynamodb-stream-{name}"), &format!("src: {src}\ndst: {dst}\nparallel: 4\n"))
@@ -65,7 +64,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
     running.stop(PATIENCE);
-    crate::support::scale::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
+    driftless_testkit::scale::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
     assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
 

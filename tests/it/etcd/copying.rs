@@ -1,11 +1,11 @@
 //! `clone` and `verify` of the real program from etcd into the other backends. Only independent programs
 //! inspect the results.
 
-use crate::support::etcd::{self, Etcd};
-use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::etcd::{self, Etcd};
+use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{SqliteDb, items, now_us};
 
 fn count() -> usize {
     pick(2_000, 50_000)

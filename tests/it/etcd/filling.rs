@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::support::etcd::{self, Etcd, Release, Setup};
-use crate::support::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{Item, PgDb, SqliteDb, items, now_us};
-use crate::support::until::{PATIENCE, until};
-use crate::support::{pg, port};
+use driftless_testkit::etcd::{self, Etcd, Release, Setup};
+use driftless_testkit::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{pg, port};
 
 fn count() -> usize {
     pick(2_000, 50_000)
@@ -31,7 +31,7 @@ fn item(key: &str, value: &str, expires: Option<i128>) -> Item {
         key: key.into(),
         value: Some(value.into()),
         expires: expires.map(|us| us * 1_000),
-        revision: crate::support::teleport::uuid(value.len() as u64),
+        revision: driftless_testkit::teleport::uuid(value.len() as u64),
     }
 }
 
@@ -208,7 +208,6 @@ fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
 
-#[cfg(feature = "journal")]
 #[test]
 #[ignore = "make test-long"]
 fn restore_and_replay_into_etcd_leave_no_stream_records() {
@@ -280,7 +279,7 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     });
     assert!(seen.load(Ordering::Relaxed) > 10, "the test looked too rarely to prove anything");
     let split = || {
-        let page = crate::support::program::get(listen, "/metrics").unwrap();
+        let page = driftless_testkit::program::get(listen, "/metrics").unwrap();
         let line =
             page.lines().find(|line| line.starts_with("driftless_split_transactions_total{stream=")).map(str::to_owned);
         line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())

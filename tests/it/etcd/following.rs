@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use crate::support::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
-use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::program::Site;
-use crate::support::scale::pick;
-use crate::support::teleport::{SqliteDb, hex, items, now_us};
-use crate::support::until::{PATIENCE, until, within};
+use driftless_testkit::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
+use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::pick;
+use driftless_testkit::teleport::{SqliteDb, hex, items, now_us};
+use driftless_testkit::until::{PATIENCE, until, within};
 
 /// A pipeline from an etcd prefix into a new SQLite file.
 struct Case {
@@ -367,7 +366,7 @@ fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
 /// The expiry of a key at the sink in microseconds, even if it has passed.
 fn expiry(case: &Case, key: &str) -> Option<i128> {
     let text = case.sink.query(&format!("select expires from kv where key = '{key}'"));
-    (!text.is_empty()).then(|| crate::support::teleport::microseconds(&text))
+    (!text.is_empty()).then(|| driftless_testkit::teleport::microseconds(&text))
 }
 
 #[test]

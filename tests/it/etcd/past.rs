@@ -1,12 +1,13 @@
 //! The journal of an etcd cluster: captured while the sink is down, and restored to any moment after the
 //! cluster is gone.
 
+use driftless_testkit::etcd::{self};
+use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::until::PATIENCE;
+
 use crate::restore::{rfc3339, shown, snapshots};
-use crate::support::etcd::{self};
-use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::program::Site;
-use crate::support::teleport::{SqliteDb, items, now_us};
-use crate::support::until::PATIENCE;
 
 /// Makes seven changes. The last one deletes a key of the previous round.
 fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {

@@ -4,14 +4,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::kafka::{self, Kafka, PATIENCE, site, streams, until_applied};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::scale::figure;
+use driftless_testkit::teleport::{Item, SqliteDb, assert_same, now_us, sqlite_time};
 use serde_json::{Value, json};
 
 use super::{Chain, item};
-use crate::support::kafka::{self, Kafka, PATIENCE, site, streams, until_applied};
-use crate::support::pg;
-use crate::support::program::{Finished, Site};
-use crate::support::scale::figure;
-use crate::support::teleport::{Item, SqliteDb, assert_same, now_us, sqlite_time};
 
 fn assert_refused(finished: &Finished, code: i32, text: &str) {
     let said = format!("{}{}", finished.stdout, finished.stderr);

@@ -1,7 +1,7 @@
 //! TLS and SASL.
 
-use crate::support::kafka::{self, PASSWORD, name, site};
-use crate::support::teleport::{SqliteDb, assert_same, items, now_us};
+use driftless_testkit::kafka::{self, PASSWORD, name, site};
+use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 
 #[test]
 #[ignore = "make test-long"]

@@ -7,14 +7,13 @@ mod raw;
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use driftless_testkit::boto::{self, DynamoDb};
+use driftless_testkit::etcddb::{self, EtcdDb};
+use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::{etcd, pg};
 use serde_json::json;
-
-use crate::support::boto::{self, DynamoDb};
-use crate::support::etcddb::{self, EtcdDb};
-use crate::support::kafka::{self, PATIENCE, name, site, streams, until_applied};
-use crate::support::program::{Running, Site};
-use crate::support::teleport::{Item, PgDb, REVISION, SqliteDb, assert_same, items, now_us};
-use crate::support::{etcd, pg};
 
 fn item(key: &str, value: &[u8]) -> Item {
     Item { key: key.into(), value: Some(value.to_vec()), expires: None, revision: REVISION.into() }
@@ -184,7 +183,6 @@ fn clone_works_in_every_format_and_compression() {
 }
 
 #[test]
-#[cfg(feature = "journal")]
 #[ignore = "make test-long"]
 fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     let chain = Chain::new("past");

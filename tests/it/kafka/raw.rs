@@ -1,12 +1,11 @@
 //! Any tables and keys go through a topic.
 
+use driftless_testkit::boto::{self, Dynamo};
+use driftless_testkit::kafka::{self, PATIENCE, name, site, until_applied};
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::{etcd, pg};
 use serde_json::json;
-
-use crate::support::boto::{self, Dynamo};
-use crate::support::kafka::{self, PATIENCE, name, site, until_applied};
-use crate::support::program::Site;
-use crate::support::teleport::PgDb;
-use crate::support::{etcd, pg};
 
 /// Returns the capture and the applier of a new topic in the raw layout, and the topic.
 fn sites(hint: &str, src: &str, dst: &str) -> (Site, Site, String) {

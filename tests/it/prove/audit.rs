@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::audit::Kind::{Dynamodb, Postgresql};
-use crate::support::audit::{Kind, Log, events};
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
+use driftless_testkit::audit::Kind::{Dynamodb, Postgresql};
+use driftless_testkit::audit::{Kind, Log, events};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 

@@ -6,14 +6,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Instant;
 
+use driftless_testkit::audit::{Kind, Log, event, events};
+use driftless_testkit::boto::DynamoDb;
+use driftless_testkit::s3::{S3, site};
+use driftless_testkit::scale::figure;
+use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 use crate::promote::cluster_items;
-use crate::support::audit::{Kind, Log, event, events};
-use crate::support::boto::DynamoDb;
-use crate::support::s3::{S3, site};
-use crate::support::scale::figure;
-use crate::support::until::PATIENCE;
 
 /// Serves one address for AWS. Passes each connection on to the server of the region and the service in its signature.
 fn aws(servers: [(&'static str, String); 4]) -> String {
@@ -106,7 +106,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     assert_eq!(running.ended(PATIENCE).code(), Some(1));
     assert_eq!(west.items(table), east.items(table));
     west_log.assert_holds(&events(0..10));
-    crate::support::s3::assert_same(&east_s3.remote("recordings"), &west_s3.remote("recordings-us-west-2"));
+    driftless_testkit::s3::assert_same(&east_s3.remote("recordings"), &west_s3.remote("recordings-us-west-2"));
 
     let (file, mut reverse) = (site.folder().join("back.yaml"), site.command("reverse", &[]));
     assert!(reverse.stdout(std::fs::File::create(&file).unwrap()).status().unwrap().success());

@@ -10,16 +10,16 @@ use std::process::Child;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{pg, port};
 use serde_json::Value;
 
 use super::observer::{Half, Observer};
 use super::sides::{Side, Writer, until_same};
 use super::vandal::{Dice, Harm, Loss, Vandal};
-use crate::support::program::{Running, Site, get};
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{items, now_us};
-use crate::support::until::PATIENCE;
-use crate::support::{pg, port};
 
 /// Logged when the end of the journal is not what was durable.
 const CUT: &str = "the journal is damaged at its end";
@@ -361,7 +361,6 @@ impl Case {
         let end = match &self.source {
             Side::Pg(db) => db.run("select pg_current_wal_lsn()"),
             Side::Sqlite(_) => String::new(),
-            #[cfg(feature = "etcd")]
             _ => panic!("this test does not use that backend"),
         };
         let acknowledges = std::fs::read_to_string(self.site.config()).unwrap().contains("ack: journal");

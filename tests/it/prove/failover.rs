@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::boto::simulated;
+use driftless_testkit::etcd::{Etcd, Release, Setup, Weather};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::{Item, items, now_us};
 use serde_json::{Value, json};
 
 use super::sides::{Side, Writer};
 use crate::promote::{cluster_items, heartbeat, receipt};
-use crate::support::boto::simulated;
-use crate::support::etcd::{Etcd, Release, Setup, Weather};
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{Item, items, now_us};
 
 const PATIENCE: Duration = Duration::from_secs(900);
 /// The prefix of the keys that are written only once, so that no later write can hide a loss.

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site, has_passed};
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::until::PATIENCE;
+
 use super::sides::{Side, Writer};
-use crate::support::pg;
-use crate::support::program::{Running, Site, has_passed};
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{items, now_us};
-use crate::support::until::PATIENCE;
 
 /// The `memory` setting of the configuration.
 const MEMORY_MIB: u64 = 96;
@@ -73,7 +74,6 @@ pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
     let query = match sink {
         Side::Sqlite(_) => format!("select cast(value as text) from kv where key = '{CLOCK}';\n"),
         Side::Pg(_) => format!("select convert_from(value, 'UTF8') from kv where key = '{CLOCK}'::bytea;\n"),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     };
     let mut read = || -> i128 {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::{Item, items};
+use driftless_testkit::until::PATIENCE;
+
 use super::fanout::{CLOCK, Clock, delay};
 use super::sides::Side;
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{Item, items};
-use crate::support::until::PATIENCE;
 
 #[test]
 #[ignore = "make test-long"]

@@ -15,15 +15,16 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::disk::SmallDisk;
+use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::items;
+use driftless_testkit::until::{PATIENCE, within};
+use driftless_testkit::{pg, port};
+
 use super::damage::{hold, let_go};
 use super::fanout::resident;
 use super::sides::{Side, until_same};
-use crate::support::disk::SmallDisk;
-use crate::support::program::{Running, Site, get};
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::items;
-use crate::support::until::{PATIENCE, within};
-use crate::support::{pg, port};
 
 const DISK_MIB: u32 = 64;
 /// The number of rows in a transaction. Each has 1 KiB that does not compress.
@@ -91,7 +92,6 @@ fn full_disk_with_snapshots_of_a_larger_source() {
 }
 
 struct Case {
-    name: &'static str,
     ack: &'static str,
     room: Room,
     disk: SmallDisk,
@@ -129,7 +129,7 @@ impl Case {
         DirBuilder::new().recursive(true).mode(0o700).create(&folder).unwrap();
         let disk = SmallDisk::mount(&folder, DISK_MIB);
         site.start_within(disk.within());
-        Self { name, ack, room, disk, site, listen, source, sinks, rows: 0 }
+        Self { ack, room, disk, site, listen, source, sinks, rows: 0 }
     }
 
     fn prove(mut self, meanwhile: Meanwhile) {
@@ -257,7 +257,6 @@ impl Case {
                     value.join(" || ")
                 ));
             }
-            #[cfg(feature = "etcd")]
             _ => panic!("this test does not use that backend"),
         }
     }

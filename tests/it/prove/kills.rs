@@ -4,17 +4,16 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use driftless_testkit::boto::simulated;
+use driftless_testkit::etcd::{Release, Weather};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{Item, items};
+use driftless_testkit::until::{PATIENCE, until};
+
 use super::observer::Observer;
 use super::sides::{Side, Writer};
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
-use crate::support::boto::simulated;
-#[cfg(feature = "etcd")]
-use crate::support::etcd::{Release, Weather};
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{Item, items};
-use crate::support::until::{PATIENCE, until};
 
 /// How often the program is killed in each phase.
 #[derive(Clone, Copy, Debug)]
@@ -41,21 +40,18 @@ fn kills_sqlite_to_postgresql() {
     route("sqlite→postgresql", &source, &Side::pg(pg::secondary(), "kills_sp", None));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 fn kills_postgresql_to_etcd() {
     let source = Side::pg(pg::primary(), "kills_pe", Some(&all()));
     route("postgresql→etcd", &source, &Side::own_etcd("kills-pe-dst", Release::Old, &[]));
 }
 
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
 #[test]
 fn kills_etcd_to_dynamodb() {
     let source = Side::own_etcd("kills-ed-src", Release::Old, &all());
     route("etcd→dynamodb", &source, &Side::dynamo(simulated(&serde_json::json!({})), "kills", None));
 }
 
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
 #[test]
 fn kills_dynamodb_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
@@ -86,7 +82,6 @@ fn kills_postgresql_to_postgresql() {
     route("postgresql→postgresql", &source, &Side::pg(pg::secondary(), "kills_pp", None));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn kills_sqlite_to_etcd() {
@@ -95,7 +90,6 @@ fn kills_sqlite_to_etcd() {
     route("sqlite→etcd", &source, &Side::own_etcd("kills-se-dst", Release::Old, &[]));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_sqlite() {
@@ -104,7 +98,6 @@ fn kills_etcd_to_sqlite() {
     route("etcd→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_postgresql() {
@@ -112,7 +105,6 @@ fn kills_etcd_to_postgresql() {
     route("etcd→postgresql", &source, &Side::pg(pg::secondary(), "kills_ep", None));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_etcd() {
@@ -131,7 +123,6 @@ struct Case {
 fn route(name: &str, source: &Side, sink: &Side) {
     let told = killed(name, source, sink, kills(), |_| {});
     figure("3.3", "kills", format!("{name}: {told}"));
-    #[cfg(feature = "etcd")]
     for side in [source, sink] {
         if let Side::Etcd(db, _) = side {
             db.server.kill();
@@ -242,7 +233,6 @@ impl Case {
                 drop(input);
                 assert!(client.wait().unwrap().success());
             }
-            #[cfg(feature = "etcd")]
             _ => {
                 let (program, proxy) = (self.start(), self.sink.way());
                 proxy.silent_at("/hot/");
@@ -283,13 +273,11 @@ impl Case {
                 // The server needs a moment to notice that the reader of the slot is dead.
                 until("the server releases the slot", || db.server.try_psql(&db.name, drop).is_ok());
             }
-            #[cfg(feature = "etcd")]
             Side::Etcd(db, _) => {
                 write();
                 db.server.put("/another/client", "1");
                 db.server.compact();
             }
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Side::Dynamo(db, _) => {
                 db.stream(false);
                 write();

@@ -5,11 +5,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::audit::{Kind, Log, event};
+use driftless_testkit::s3::{S3, assert_same, contents, pipeline, rclone, session, site};
+use driftless_testkit::scale::{self, figure, pick};
 use serde_json::json;
-
-use crate::support::audit::{Kind, Log, event};
-use crate::support::s3::{S3, assert_same, contents, pipeline, rclone, session, site};
-use crate::support::scale::{self, figure, pick};
 
 const MIB: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(1_800);
@@ -144,14 +143,14 @@ const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UV
 #[test]
 fn other_clouds_pass_recordings_on() {
     use std::process::{Command, Stdio};
-    let (s3, port) = (S3::start(), crate::support::port::free());
+    let (s3, port) = (S3::start(), driftless_testkit::port::free());
     let azurite =
         Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("fixtures/azurite/node_modules/.bin/azurite-blob");
     let mut server = Command::new("setpriv");
     server.arg("--pdeathsig=KILL").arg(azurite).args(["--blobPort", &port.to_string(), "--inMemoryPersistence"]);
     let mut server =
         server.args(["--silent", "--disableTelemetry", "--skipApiVersionCheck"]).stdout(Stdio::null()).spawn().unwrap();
-    crate::support::until::until("Azurite listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+    driftless_testkit::until::until("Azurite listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     let account = format!("127.0.0.1:{port}/devstoreaccount1");
     let container = format!(":azureblob,use_emulator=true,endpoint='http://{account}':session");
     rclone(&["mkdir", &container]);

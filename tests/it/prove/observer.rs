@@ -8,9 +8,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use driftless_testkit::pg;
+use driftless_testkit::teleport::{PgDb, SqliteDb, items};
+
 use super::sides::{Hot, Side, number};
-use crate::support::pg;
-use crate::support::teleport::{PgDb, SqliteDb, items};
 
 /// What one transaction of the destination did to the hot keys.
 #[derive(Default)]
@@ -62,9 +63,7 @@ impl Observer {
                 Decoded::start(db);
                 begun(0, false)
             }
-            #[cfg(feature = "etcd")]
             Side::Etcd(db, _) => begun(db.server.revision(), false),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Side::Dynamo(db, _) => match super::table::records(db) {
                 Some(records) => begun(records.len() as i64, false),
                 None => {
@@ -80,7 +79,6 @@ impl Observer {
         let (mut commits, are_whole) = match &self.side {
             Side::Sqlite(db) => (recorded(db, self.from), true),
             Side::Pg(db) => (Decoded::transactions(db).iter().map(|rows| hot_rows(rows)).collect(), true),
-            #[cfg(feature = "etcd")]
             Side::Etcd(db, _) => {
                 let commit = |writes: Vec<(String, Option<String>)>| {
                     let versions = writes.into_iter().map(|(key, value)| (key, value.as_deref().map_or(0, number)));
@@ -88,7 +86,6 @@ impl Observer {
                 };
                 (revisions(db, "/hot/", self.from).into_iter().map(commit).collect(), true)
             }
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Side::Dynamo(db, _) => super::table::history(db, self.from as usize),
         };
         commits.retain(|commit| !commit.writes.is_empty());
@@ -120,7 +117,6 @@ impl Observer {
         assert_eq!(state, self.side.hot(), "the history must end with the destination's versions");
         match &self.side {
             Side::Pg(db) => Decoded::end(db),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Side::Dynamo(db, _) if self.owns_stream => db.stream(false),
             _ => {}
         }
@@ -251,10 +247,14 @@ fn hot_rows(rows: &[String]) -> Commit {
 
 /// The puts and deletes of Teleport's keys under `prefix` in each revision after `from`, as `etcdctl watch` shows them.
 /// No other test may use the server, because it could compact these revisions.
-#[cfg(feature = "etcd")]
-pub fn revisions(db: &crate::support::etcddb::EtcdDb, prefix: &str, from: i64) -> Vec<Vec<(String, Option<String>)>> {
-    use base64::prelude::{BASE64_STANDARD, Engine as _};
+pub fn revisions(
+    db: &driftless_testkit::etcddb::EtcdDb,
+    prefix: &str,
+    from: i64,
+) -> Vec<Vec<(String, Option<String>)>> {
     use std::io::{BufRead as _, BufReader};
+
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
     // A watch never ends by itself, so it is read up to this put.
     const END: &str = "/observer/end";
     let earlier = db.server.revision();
@@ -340,10 +340,9 @@ fn planted_faults_are_found_in_postgresql() {
     finds_planted_faults(&side, |writes| drop(db.run(&format!("begin; {} commit;", statements(&side, writes)))));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 fn planted_faults_are_found_in_etcd() {
-    use crate::support::etcd::{Release, base64};
+    use driftless_testkit::etcd::{Release, base64};
     let side = Side::own_etcd("observer", Release::Old, &[]);
     let Side::Etcd(db, _) = &side else { unreachable!("the side is etcd") };
     let put = |(key, value): &(String, String)| (db.stored(key), Some(base64(value.as_bytes()).into_bytes()));
@@ -351,10 +350,9 @@ fn planted_faults_are_found_in_etcd() {
     db.server.kill();
 }
 
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
 #[test]
 fn planted_faults_are_found_in_dynamodb() {
-    use crate::support::boto::{simulated, value};
+    use driftless_testkit::boto::{simulated, value};
     let side = Side::dynamo(simulated(&serde_json::json!({})), "observer", Some(&[]));
     let Side::Dynamo(db, _) = &side else { unreachable!("the side is DynamoDB") };
     let put = |(key, text): &(String, String)| (key.clone(), Some(value(text.as_bytes())));

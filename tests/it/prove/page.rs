@@ -3,13 +3,11 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{pg, port};
 use serde_json::{Value, json};
-
-use crate::support::pg;
-use crate::support::port;
-use crate::support::program::Site;
-use crate::support::teleport::PgDb;
-use crate::support::until::PATIENCE;
 
 struct Browser {
     driver: Child,

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{PLANTED, figure, pick};
+use driftless_testkit::teleport::{Item, PgDb, assert_same, expected, hex, items, now_us, uuid};
+
 use crate::filter::{cluster, delete, dumped, expiring, files_with, item, put};
 use crate::prove::sides::Side;
 use crate::restore::{rfc3339, shown, snapshots};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{PLANTED, figure, pick};
-use crate::support::teleport::{Item, PgDb, assert_same, expected, hex, items, now_us, uuid};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -199,7 +200,6 @@ fn place_of(side: &Side) -> PathBuf {
     match side {
         Side::Sqlite(db) => db.folder.clone(),
         Side::Pg(db) => db.server.data.clone(),
-        #[cfg(feature = "etcd")]
         _ => panic!("this test does not use that backend"),
     }
 }

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::PgDb;
+
 use super::observer::Decoded;
-use crate::support::pg::{self, Pg};
-use crate::support::program::Site;
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::PgDb;
 
 const PATIENCE: Duration = Duration::from_secs(600);
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::items;
+
 use super::sides::{Side, Writer};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::items;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -52,14 +53,12 @@ fn routes_postgresql_to_postgresql() {
 
 /// Two clusters, because Teleport's file gives a stream no name, and a cluster cannot hold two streams
 /// of the same name.
-#[cfg(feature = "etcd")]
 fn etcd_sinks(hint: &str) -> [Side; 2] {
-    use crate::support::etcd::{self, Release};
+    use driftless_testkit::etcd::{self, Release};
     let start = |name: &str| etcd::own(&format!("routes-{hint}-{name}"), Release::New, &[]);
     ["clone", "run"].map(|name| Side::etcd(start(name), hint))
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn routes_sqlite_to_etcd() {
@@ -68,7 +67,6 @@ fn routes_sqlite_to_etcd() {
     route("sqlite→etcd", &source, &etcd_sinks("se"));
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn routes_postgresql_to_etcd() {
@@ -76,12 +74,10 @@ fn routes_postgresql_to_etcd() {
     route("postgresql→etcd", &source, &etcd_sinks("pe"));
 }
 
-#[cfg(feature = "etcd")]
 fn etcd_source(hint: &str) -> Side {
-    Side::etcd_with(crate::support::etcd::source(), hint, &items(count()))
+    Side::etcd_with(driftless_testkit::etcd::source(), hint, &items(count()))
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn routes_etcd_to_sqlite() {
@@ -90,7 +86,6 @@ fn routes_etcd_to_sqlite() {
     route("etcd→sqlite", &etcd_source("routes_es"), &sinks);
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn routes_etcd_to_postgresql() {
@@ -98,7 +93,6 @@ fn routes_etcd_to_postgresql() {
     route("etcd→postgresql", &etcd_source("routes_ep"), &sinks);
 }
 
-#[cfg(feature = "etcd")]
 #[test]
 #[ignore = "make test-long"]
 fn routes_etcd_to_etcd() {

@@ -8,19 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-#[cfg(feature = "etcd")]
-use crate::support::etcd::{self, Etcd, Proxy, Release};
-#[cfg(feature = "etcd")]
-use crate::support::etcddb::{EtcdDb, Lines, assert_near, lines};
-use crate::support::pg::Pg;
-use crate::support::scale::pick;
-use crate::support::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
-use crate::support::until::within;
+use driftless_testkit::boto::{self, Dynamo, DynamoDb};
+use driftless_testkit::etcd::{self, Etcd, Proxy, Release};
+use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
+use driftless_testkit::pg::Pg;
+use driftless_testkit::scale::pick;
+use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
+use driftless_testkit::until::within;
 
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
 use super::table;
-#[cfg(all(feature = "dynamodb", feature = "etcd"))]
-use crate::support::boto::{self, Dynamo, DynamoDb};
 
 /// One side of a route.
 #[derive(Clone)]
@@ -28,10 +24,8 @@ pub enum Side {
     Sqlite(Arc<SqliteDb>),
     Pg(Arc<PgDb>),
     /// driftless connects through the proxy. The test's own clients connect directly.
-    #[cfg(feature = "etcd")]
     Etcd(Arc<EtcdDb>, Arc<Proxy>),
     /// As [`Side::Etcd`].
-    #[cfg(all(feature = "dynamodb", feature = "etcd"))]
     Dynamo(Arc<DynamoDb>, Arc<Proxy>),
 }
 
@@ -58,19 +52,16 @@ impl Side {
     }
 
     /// A prefix to which no other client writes.
-    #[cfg(feature = "etcd")]
     pub fn etcd(server: &'static Etcd, hint: &str) -> Self {
         Self::Etcd(Arc::new(EtcdDb::empty(server, hint)), Arc::new(Proxy::to(server.port)))
     }
 
     /// The same with these items.
-    #[cfg(feature = "etcd")]
     pub fn etcd_with(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
         Self::Etcd(Arc::new(EtcdDb::create(server, hint, items)), Arc::new(Proxy::to(server.port)))
     }
 
     /// The same on a server of its own, where no other test compacts, or suffers from a compaction.
-    #[cfg(feature = "etcd")]
     pub fn own_etcd(hint: &str, release: Release, items: &[Item]) -> Self {
         let server = etcd::own(hint, release, &[]);
         if items.is_empty() { Self::etcd(server, hint) } else { Self::etcd_with(server, hint, items) }
@@ -79,7 +70,6 @@ impl Side {
     /// A table on this server: with these items and a stream, or else one that does not exist yet. At full size, the
     /// latter exists, but has no stream before it is followed. For each item of a table with a stream, DynamoDB Local
     /// searches all records that it has ever emitted.
-    #[cfg(all(feature = "dynamodb", feature = "etcd"))]
     pub fn dynamo(server: &'static Dynamo, hint: &str, items: Option<&[Item]>) -> Self {
         let db = match items {
             None if pick(false, true) => DynamoDb::create_at(server, hint, &[]),
@@ -94,7 +84,6 @@ impl Side {
     }
 
     /// Lets driftless follow a former destination from now on.
-    #[cfg(all(feature = "dynamodb", feature = "etcd"))]
     pub fn turns_source(&self) {
         if let (Self::Dynamo(db, _), true) = (self, pick(false, true)) {
             db.stream(true);
@@ -103,7 +92,6 @@ impl Side {
 
     /// Whether its changes have one order for all keys, so that transactions arrive whole.
     pub fn has_one_order(&self) -> bool {
-        #[cfg(all(feature = "dynamodb", feature = "etcd"))]
         if matches!(self, Self::Dynamo(..)) {
             return false;
         }
@@ -111,11 +99,9 @@ impl Side {
     }
 
     /// The proxy through which driftless connects.
-    #[cfg(feature = "etcd")]
     pub fn way(&self) -> Arc<Proxy> {
         match self {
             Self::Etcd(_, way) => Arc::clone(way),
-            #[cfg(feature = "dynamodb")]
             Self::Dynamo(_, way) => Arc::clone(way),
             Self::Sqlite(_) | Self::Pg(_) => panic!("this side has no proxy"),
         }
@@ -124,14 +110,12 @@ impl Side {
     /// The value of `src:` or `dst:`.
     pub fn yaml(&self) -> String {
         match self {
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(db, proxy) => {
                 // Records appear at once, and there is one shard. DynamoDB Local needs a fifth of a second for a page
                 // of many records, and does nothing else in that time. There are no other readers and no costs.
                 let rest = format!("reader_budget: {}, read_limit: 100000, stream_settle: 100ms }}", pick(20, 2));
                 db.yaml().replace(&db.server.url(), &proxy.url()).replace("reader_budget: 20 }", &rest)
             }
-            #[cfg(feature = "etcd")]
             Self::Etcd(db, proxy) => {
                 format!("{{ type: etcd, peers: [{:?}], prefix: {:?} }}", proxy.url(), db.prefix)
             }
@@ -144,15 +128,12 @@ impl Side {
         match self {
             Self::Sqlite(db) => db.dump(now_us),
             Self::Pg(db) => db.dump(now_us),
-            #[cfg(feature = "etcd")]
             Self::Etcd(..) => panic!("expiries in etcd are not exact: compare the whole side"),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(..) => panic!("a table stores whole seconds: compare the whole side"),
         }
     }
 
     /// The keys that begin with `prefix`, as the store's own client shows them.
-    #[cfg(all(feature = "dynamodb", feature = "etcd"))]
     pub fn keys(&self, prefix: &str) -> std::collections::BTreeSet<String> {
         let within = format!("from kv where key between '{prefix}' and '{prefix}~'");
         match self {
@@ -180,7 +161,6 @@ impl Side {
         match self {
             Self::Sqlite(db) => parsed(db.query(&format!("select key || ' ' || cast(value as text) {within}"))),
             Self::Pg(db) => parsed(db.run(&format!("select encode(key || ' '::bytea || value, 'escape') {within}"))),
-            #[cfg(feature = "etcd")]
             Self::Etcd(db, _) => {
                 use base64::prelude::{BASE64_STANDARD, Engine as _};
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -188,14 +168,12 @@ impl Side {
                 let rows = db.server.dump(&format!("{}/hot/", db.prefix));
                 rows.into_iter().map(|row| (text(&row.key[db.prefix.len()..]), version(row.value))).collect()
             }
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(db, _) => table::hot(db),
         }
     }
 
     /// The number of items that Teleport could read after a copy into `sink`.
-    pub fn count(&self, #[cfg_attr(not(feature = "etcd"), expect(unused_variables))] sink: &Self) -> usize {
-        #[cfg(feature = "etcd")]
+    pub fn count(&self, sink: &Self) -> usize {
         if matches!(self, Self::Etcd(..)) || matches!(sink, Self::Etcd(..)) {
             return self.lines().len();
         }
@@ -203,7 +181,6 @@ impl Side {
     }
 
     /// All items, with expiries in whole seconds as a DynamoDB table has them.
-    #[cfg(all(feature = "dynamodb", feature = "etcd"))]
     fn seconds(&self, now_us: i128) -> boto::Lines {
         match self {
             Self::Dynamo(db, _) => db.dump(now_us),
@@ -212,11 +189,9 @@ impl Side {
     }
 
     /// The items that Teleport on etcd could read.
-    #[cfg(feature = "etcd")]
     fn lines(&self) -> Lines {
         match self {
             Self::Etcd(db, _) => db.dump(),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(db, _) => {
                 let micros = |(key, (value, at, revision)): (String, (String, Option<i128>, String))| {
                     (key, (value, at.map(|at| at * 1_000_000), revision))
@@ -229,15 +204,12 @@ impl Side {
 
     /// Fails unless the sink has exactly this source's items, as the stores' own tools show them.
     pub fn assert_in(&self, sink: &Self) {
-        #[cfg(feature = "etcd")]
         match (self, sink) {
             (_, Self::Etcd(..)) => return assert_near(&self.lines(), &sink.lines(), false),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             (Self::Etcd(..), Self::Dynamo(..)) => return assert_near(&self.lines(), &sink.lines(), true),
             (Self::Etcd(..), _) => {
                 return assert_near(&self.lines(), &lines(&sink.dump(now_us())), matches!(sink, Self::Sqlite(_)));
             }
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             (Self::Dynamo(..), _) | (_, Self::Dynamo(..)) => {
                 let now = now_us();
                 return boto::assert_exact(&self.seconds(now), &sink.seconds(now));
@@ -255,9 +227,7 @@ impl Side {
         match self {
             Self::Sqlite(db) => db.put(&item),
             Self::Pg(db) => db.put(&item),
-            #[cfg(feature = "etcd")]
             Self::Etcd(db, _) => db.put(key, value.as_bytes()),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(db, _) => db.fill(&[item]),
         }
     }
@@ -267,9 +237,7 @@ impl Side {
         match self {
             Self::Sqlite(db) => db.delete(key),
             Self::Pg(db) => db.delete(key),
-            #[cfg(feature = "etcd")]
             Self::Etcd(db, _) => db.delete(key),
-            #[cfg(all(feature = "dynamodb", feature = "etcd"))]
             Self::Dynamo(db, _) => db.delete(key),
         }
     }
@@ -283,7 +251,6 @@ impl Side {
                 command
             }
             Self::Pg(db) => db.psql(),
-            #[cfg(feature = "etcd")]
             _ => panic!("this backend's client takes no statements"),
         };
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap()
@@ -308,7 +275,6 @@ impl Side {
                 "insert into kv (key, value, expires, revision) values ('{key}'::bytea, '{value}'::bytea, {expires}, '{revision}')
                  on conflict (key) do update set value = excluded.value, expires = excluded.expires, revision = excluded.revision;"
             ),
-            #[cfg(feature = "etcd")]
             _ => panic!("this backend's client takes no statements"),
         }
     }
@@ -348,7 +314,6 @@ impl Side {
                    values ('2', strftime('%Y-%m-%d %H:%M:%f+00:00','now'), '{key}', 0, null, null, '');"
             ),
             Self::Pg(_) => format!("delete from kv where key = '{key}'::bytea;"),
-            #[cfg(feature = "etcd")]
             _ => panic!("this backend's client takes no statements"),
         }
     }
@@ -441,9 +406,7 @@ pub fn kept_alive(n: u64) -> (String, i128, bool) {
 /// Performs the turns of [`Writer`], each in one transaction, with a client for this backend.
 fn turns(side: &Side) -> Box<dyn FnMut(u64)> {
     match side {
-        #[cfg(feature = "etcd")]
         Side::Etcd(db, _) => etcd_turns(db),
-        #[cfg(all(feature = "dynamodb", feature = "etcd"))]
         Side::Dynamo(db, _) => table::turns(db),
         _ => {
             let (side, mut client) = (side.clone(), Statements::of(side));
@@ -482,7 +445,6 @@ impl Drop for Statements {
     }
 }
 
-#[cfg(feature = "etcd")]
 fn etcd_turns(db: &Arc<EtcdDb>) -> Box<dyn FnMut(u64)> {
     use base64::Engine as _;
     use etcd_client::{Client, PutOptions, Txn, TxnOp};

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, full};
+use driftless_testkit::teleport::{assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
+
 use super::sides::Side;
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, full};
-use crate::support::teleport::{assert_same, items, now_us};
-use crate::support::until::PATIENCE;
 
 fn yaml(source: &Side, sink: &Side) -> String {
     format!("name: shared\nsrc: {}\ndst: {}", source.yaml(), sink.yaml())

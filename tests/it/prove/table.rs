@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_testkit::boto::{Boto, DynamoDb, value};
+use driftless_testkit::dynamodb::teleport_key;
+use driftless_testkit::teleport::uuid;
+use driftless_testkit::until::until;
 use serde_json::{Value, json};
 
 use super::observer::Commit;
 use super::sides::{Hot, kept_alive, number, turn};
-use crate::support::boto::{Boto, DynamoDb, value};
-use crate::support::dynamodb::teleport_key;
-use crate::support::teleport::uuid;
-use crate::support::until::until;
 
 /// Each turn is one transaction. As in Teleport, a keep-alive is a separate call that changes only the expiry.
 pub fn turns(db: &Arc<DynamoDb>) -> Box<dyn FnMut(u64)> {

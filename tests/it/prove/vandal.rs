@@ -1,6 +1,6 @@
 //! Damages a journal while no process writes to it, and knows what each damage must cause.
 //!
-//! It knows the files only from their documentation (`src/journal/format.rs`, `mark.rs`), so that it does not
+//! It knows the files only from their documentation (`crates/journal/src/format.rs`, `mark.rs`), so that it does not
 //! repeat a mistake of the code. The mark tells it what was durable: data after the mark was never acknowledged.
 
 use std::collections::BTreeSet;
@@ -42,6 +42,7 @@ pub struct Harm {
     /// One or two words, for counting.
     pub kind: &'static str,
     /// The location, for messages.
+    #[expect(dead_code, reason = "a failing test shows it through `Debug`")]
     pub what: String,
     pub loss: Loss,
 }

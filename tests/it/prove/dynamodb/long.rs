@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::simulated::Simulated;
+use driftless_testkit::teleport::SqliteDb;
 use serde_json::{Value, json};
 
 use super::seeds::ledger;
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::simulated::Simulated;
-use crate::support::teleport::SqliteDb;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 

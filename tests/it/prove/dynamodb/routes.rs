@@ -5,16 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use driftless_testkit::boto::{Dynamo, own};
+use driftless_testkit::etcd::{self, Release};
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::items;
 use serde_json::Value;
 
 use super::super::kills::{Histogram, killed};
 use super::super::sides::Side;
-use crate::support::boto::{Dynamo, own};
-use crate::support::etcd::{self, Release};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::items;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 

@@ -18,13 +18,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, long, pick};
+use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::teleport::SqliteDb;
+use driftless_testkit::until::{PATIENCE, within};
 use serde_json::json;
-
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, long, pick};
-use crate::support::simulated::{Simulated, TABLE};
-use crate::support::teleport::SqliteDb;
-use crate::support::until::{PATIENCE, within};
 
 /// The number of keys that are written again and again.
 const HOT: u64 = 24;

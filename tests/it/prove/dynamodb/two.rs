@@ -3,15 +3,15 @@
 
 use std::time::{Duration, Instant};
 
+use driftless_testkit::boto::{Dynamo, DynamoDb, assert_exact, lines, server, simulated};
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{items, now_us};
 use serde_json::{Value, json};
 
 use super::super::sides::{Side, Writer};
-use crate::support::boto::{Dynamo, DynamoDb, assert_exact, lines, server, simulated};
-use crate::support::etcd::{Proxy, Weather};
-use crate::support::pg;
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{items, now_us};
 
 /// A PostgreSQL source needs a minute to notice that the reader of its slot is frozen. Then DynamoDB Local may need
 /// seconds for each transaction of the backlog, if other tests use it at the same time.

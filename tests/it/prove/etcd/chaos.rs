@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_testkit::etcd::{self, Etcd, Release, Setup, leader};
+use driftless_testkit::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
 use etcd_client::{Client, PutOptions, TxnOp};
 
 use super::Told;
-use crate::support::etcd::{self, Etcd, Release, Setup, leader};
-use crate::support::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
-use crate::support::program::Site;
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{SqliteDb, items, now_us};
-use crate::support::until::{PATIENCE, until};
 
 /// The destination of the copy.
 enum Sink {

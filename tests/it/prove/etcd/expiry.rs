@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_testkit::etcd::{self, Release};
+use driftless_testkit::etcddb::{EtcdDb, Lines, NEAR_US, are_near, assert_near, lines};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{PgDb, SqliteDb, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
 
 use super::Told;
-use crate::support::etcd::{self, Release};
-use crate::support::etcddb::{EtcdDb, Lines, NEAR_US, are_near, assert_near, lines};
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{PgDb, SqliteDb, items, now_us};
-use crate::support::until::{PATIENCE, until};
 
 /// The number of keys under each lease.
 const KEYS: usize = 4;

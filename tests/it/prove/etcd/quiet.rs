@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_testkit::etcd::{self, Etcd, Release};
+use driftless_testkit::etcddb::{EtcdDb, Lines, lines};
+use driftless_testkit::program::Site;
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::{SqliteDb, hex, items, now_us};
+use driftless_testkit::until::{PATIENCE, until};
 
 use super::Told;
-use crate::support::etcd::{self, Etcd, Release};
-use crate::support::etcddb::{EtcdDb, Lines, lines};
-use crate::support::program::Site;
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{SqliteDb, hex, items, now_us};
-use crate::support::until::{PATIENCE, until};
 
 /// The number of keys under the lease that is kept alive.
 const ALIVE: usize = 5;

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use driftless_testkit::etcd::{self, Etcd, Release};
+use driftless_testkit::etcddb::{EtcdDb, assert_near};
+use driftless_testkit::port;
+use driftless_testkit::program::{Site, get};
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::until::PATIENCE;
 use etcd_client::{Client, Txn, TxnOp};
 
 use super::super::observer::revisions;
 use super::Told;
-use crate::support::etcd::{self, Etcd, Release};
-use crate::support::etcddb::{EtcdDb, assert_near};
-use crate::support::port;
-use crate::support::program::{Site, get};
-use crate::support::scale::{figure, pick};
-use crate::support::until::PATIENCE;
 
 /// The number of key sets. Each transaction writes the next set. A commit has no room for more than one transaction.
 const SETS: u64 = 7;

@@ -8,14 +8,13 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use driftless_testkit::boto::{self, Boto, DynamoDb};
+use driftless_testkit::kafka::{Kafka, PATIENCE, site, streams, until_applied};
+use driftless_testkit::pg;
+use driftless_testkit::program::{Running, Site};
+use driftless_testkit::scale::{figure, full, pick};
+use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
 use serde_json::json;
-
-use crate::support::boto::{self, Boto, DynamoDb};
-use crate::support::kafka::{Kafka, PATIENCE, site, streams, until_applied};
-use crate::support::pg;
-use crate::support::program::{Running, Site};
-use crate::support::scale::{figure, full, pick};
-use crate::support::teleport::{PgDb, SqliteDb, assert_same, now_us};
 
 const KEYS: usize = 400;
 

@@ -2,10 +2,10 @@
 
 use std::process::Stdio;
 
-use crate::support::kafka::{self, PATIENCE, name, site};
-use crate::support::scale::figure;
-use crate::support::teleport::{BLANK, PgDb, items};
-use crate::support::{pg, port};
+use driftless_testkit::kafka::{self, PATIENCE, name, site};
+use driftless_testkit::scale::figure;
+use driftless_testkit::teleport::{BLANK, PgDb, items};
+use driftless_testkit::{pg, port};
 
 const TABLE: &str = "create table t (id int primary key, flag bool, big bigint, ratio float8, day date, at timestamptz,
     local timestamp, doc jsonb, name text, raw bytea, ref uuid)";
@@ -60,7 +60,7 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
         port::free()
     );
     let files = [worker, connector(&topics[0], &sink, "items", "key"), connector(&topics[1], &sink, "t", "id")];
-    let pom = include_str!("../../../fixtures/connect/pom.xml");
+    let pom = include_str!("../../../../crates/testkit/fixtures/connect/pom.xml");
     let mut connect = kafka::java("connect", pom, "org.apache.kafka.connect.cli.ConnectStandalone");
     for (number, text) in files.iter().enumerate() {
         let file = folder.path().join(format!("{number}.properties"));

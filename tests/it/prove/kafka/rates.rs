@@ -3,21 +3,20 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use driftless::commands::route::Route;
 use driftless::config::{self, Config};
-use driftless::model::{Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, StreamMark};
-use driftless::pool::Pool;
-use driftless::sink::Writer;
-use driftless::source::Source;
+use driftless::ops::route::Route;
+use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Op, Owner, Position, StreamMark};
+use driftless_core::pool::Pool;
+use driftless_core::sink::Writer;
+use driftless_core::source::Source;
+use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
+use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::teleport::{PgDb, items, uuid};
+use driftless_testkit::{pg, port};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{BorrowedMessage, OwnedMessage};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{ClientConfig, Message as _, Offset, TopicPartitionList};
-
-use crate::support::kafka::{self, PATIENCE, name, site, streams, until_applied};
-use crate::support::scale::{figure, pick};
-use crate::support::teleport::{PgDb, items, uuid};
-use crate::support::{pg, port};
 
 const PARTITIONS: i32 = 8;
 /// The other side of a configuration whose topic is measured alone.
@@ -42,7 +41,7 @@ fn commit(round: usize) -> Arc<Commit> {
 }
 
 fn configured(src: &str, dst: &str) -> Config {
-    config::parse("rates", &format!("src: {src}\ndst: {dst}\n"), &driftless::yaml::Process).unwrap()
+    config::parse("rates", &format!("src: {src}\ndst: {dst}\n"), &driftless_core::yaml::Process).unwrap()
 }
 
 /// Claims a new topic, and marks it as complete, so that it can be pinned.

@@ -1,0 +1,32 @@
+//! The data types and contracts that all crates of driftless share. It uses none of them.
+//!
+//! Start with [`source`], [`sink`] and [`store`]: a backend implements these contracts, and the engine calls them.
+//!
+//! | modules | what |
+//! |---|---|
+//! | [`model`], [`error`], [`timing`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
+//! | [`source`], [`sink`], [`store`], [`convert`], [`pool`] | the contracts between the engine and a backend |
+//! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
+//! | [`ledger`] | who owns a pipeline and which commit comes next: the rules of all sinks |
+//! | [`conditional`], [`tail`], [`pages`], [`backoff`], [`tls`] | parts that several crates would otherwise repeat |
+//! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
+
+pub mod backoff;
+pub mod conditional;
+pub mod convert;
+pub mod endpoint;
+pub mod error;
+pub mod failpoint;
+pub mod ledger;
+pub mod model;
+pub mod pages;
+pub mod pool;
+pub mod sink;
+pub mod source;
+pub mod store;
+pub mod tail;
+pub mod telemetry;
+pub mod timing;
+pub mod tls;
+mod without;
+pub mod yaml;

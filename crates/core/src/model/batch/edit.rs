@@ -1,0 +1,323 @@
+//! Edits the changes of a batch in place. A filter does this before any other code sees the batch.
+//!
+//! An edit preserves the number of changes, their order and the marks. So all positions stay the same. A change that is
+//! left out keeps its index but has no effect. A filter can remove such a change only if no position counts changes: in
+//! the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's arena.
+
+use super::{Batch, Op, Row, Span, Steps};
+use crate::error::Result;
+
+/// What an edit does to a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Edit {
+    /// Keeps the change as it is.
+    Keep,
+    /// Replaces those parts of the change that are set in the [`Draft`].
+    Draft,
+    /// Turns the change into a delete. If the [`Draft`] sets a new key, that key is deleted.
+    Remove,
+    /// Leaves the change out.
+    LeaveOut,
+}
+
+/// New parts of a change. Parts that are missing here stay as they are.
+#[derive(Debug, Default)]
+pub struct Draft {
+    key: Option<Span>,
+    body: Option<Span>,
+    from: Option<Span>,
+    arena: Vec<u8>,
+}
+
+impl Draft {
+    /// Sets the new key of the change.
+    pub fn key(&mut self, key: &[u8]) {
+        self.key = Some(Span::append(&mut self.arena, key));
+    }
+
+    /// Sets [`Row::from`], the key that the row had before the change.
+    pub fn from(&mut self, from: &[u8]) {
+        self.from = Some(Span::append(&mut self.arena, from));
+    }
+
+    /// Sets the new body, which `write` appends to its argument. If `write` returns false, the old body stays.
+    ///
+    /// # Errors
+    /// Those of `write`.
+    pub fn body(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Result<bool>) -> Result<()> {
+        let start = self.arena.len();
+        self.body = write(&mut self.arena)?.then(|| Span::between(start, self.arena.len()));
+        Ok(())
+    }
+
+    fn clear(&mut self) {
+        (self.key, self.body, self.from) = (None, None, None);
+        self.arena.clear();
+    }
+}
+
+impl Row<'_> {
+    /// Returns whether [`Batch::edit`] left this change out. `edit` turns such a change into a `fresh` delete of an
+    /// empty key, which no source reports.
+    pub fn is_left_out(&self) -> bool {
+        self.op == Op::Delete && self.fresh && self.key.is_empty()
+    }
+}
+
+impl Batch {
+    /// Calls `each` for every change and applies the edit that it returns.
+    ///
+    /// # Errors
+    /// The first error that `each` returns. The batch is then unusable.
+    pub fn edit(&mut self, mut each: impl FnMut(Row<'_>, &mut Draft) -> Result<Edit>) -> Result<()> {
+        let mut draft = Draft::default();
+        let mut edited = false;
+        for index in 0..self.len() {
+            draft.clear();
+            let edit = each(self.row(index), &mut draft)?;
+            if edit == Edit::Keep {
+                continue;
+            }
+            if !std::mem::replace(&mut edited, true) {
+                self.carry_cursors();
+            }
+            self.apply(index, edit, &draft);
+        }
+        if edited {
+            self.compact();
+        }
+        Ok(())
+    }
+
+    /// Removes the left-out changes, and adds them to [`Batch::forgotten`]. Returns how many of them came after the
+    /// last remaining change. Only for rows of a scan or of a lookup, where no position counts changes.
+    pub fn forget_left_out(&mut self) -> u64 {
+        let marks = &mut self.buffers.marks;
+        assert!(self.steps != Steps::Ordinal || marks.is_empty(), "cannot remove changes: positions count them");
+        let before = self.buffers.changes.len();
+        let (mut kept, mut trailing) = (0, 0);
+        let mut of_mark = marks.iter_mut().peekable();
+        let mut index = 0;
+        self.buffers.changes.retain(|change| {
+            while let Some(mark) = of_mark.next_if(|mark| mark.changes <= index) {
+                mark.changes = kept;
+            }
+            index += 1;
+            let keep = change.op != Op::Delete || !change.fresh || !change.key.is_empty();
+            (kept, trailing) = if keep { (kept + 1, 0) } else { (kept, trailing + 1) };
+            keep
+        });
+        of_mark.for_each(|mark| mark.changes = kept);
+        self.forgotten += (before - kept) as u64;
+        trailing
+    }
+
+    /// Returns how many changes a filter left out and [`Batch::forget_left_out`] then removed.
+    pub fn forgotten(&self) -> u64 {
+        self.forgotten
+    }
+
+    /// Moves the last mark of a scanned page back to the last row that the filter kept. Otherwise the mark would reveal
+    /// the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They are subtracted from
+    /// [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
+    pub fn end_with_last_change(&mut self, trailing: u64) {
+        self.forgotten -= trailing;
+        let last = self.position(self.len() - 1);
+        if let Some(mark) = self.buffers.marks.last_mut().filter(|mark| mark.upto > last) {
+            mark.upto = last;
+        }
+    }
+
+    /// Clears the marks, so that a scan by key can reuse this batch for its next page. The batch must be empty.
+    pub fn unmark(&mut self) {
+        assert!(self.is_empty(), "a batch must have no changes when `unmark` is called");
+        self.buffers.marks.clear();
+        self.buffers.ends.clear();
+        self.steps = Steps::Key;
+    }
+
+    /// Switches a batch from [`Steps::Key`] to [`Steps::Cursor`], with each change's current key as its cursor. A
+    /// filter can then edit a key without changing the position.
+    fn carry_cursors(&mut self) {
+        if self.steps == Steps::Key {
+            for change in &mut self.buffers.changes {
+                change.from = change.key;
+            }
+            self.steps = Steps::Cursor;
+        }
+    }
+
+    fn apply(&mut self, index: usize, edit: Edit, draft: &Draft) {
+        let arena = &mut self.buffers.arena;
+        let change = &mut self.buffers.changes[index];
+        let mut take = |span: Option<Span>| span.map(|span| Span::append(arena, span.of(&draft.arena)));
+        match edit {
+            Edit::Keep => {}
+            Edit::Draft => {
+                change.key = take(draft.key).unwrap_or(change.key);
+                change.body = take(draft.body).unwrap_or(change.body);
+                change.from = take(draft.from).unwrap_or(change.from);
+            }
+            Edit::Remove => {
+                change.key = take(draft.key).unwrap_or(change.key);
+                (change.op, change.fresh, change.body) = (Op::Delete, false, Span::default());
+            }
+            Edit::LeaveOut => {
+                (change.op, change.fresh) = (Op::Delete, true);
+                (change.key, change.body) = (Span::default(), Span::default());
+            }
+        }
+        if change.moved && edit != Edit::Draft {
+            (change.moved, change.from) = (false, Span::default());
+        }
+    }
+
+    /// Rebuilds the arena with only the bytes that changes still refer to.
+    fn compact(&mut self) {
+        let old = &self.buffers.arena;
+        let mut arena = Vec::with_capacity(old.len());
+        for change in &mut self.buffers.changes {
+            let (key, cursor) = (change.key, change.from);
+            change.key = Span::append(&mut arena, key.of(old));
+            change.body = Span::append(&mut arena, change.body.of(old));
+            // If a row keeps its key, its cursor is that key.
+            change.from = if cursor == key { change.key } else { Span::append(&mut arena, cursor.of(old)) };
+        }
+        self.buffers.arena = arena;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::{PartitionId, Position};
+
+    fn batch(steps: Steps) -> Batch {
+        let mut batch = Batch::unpooled();
+        batch.begin(&PartitionId::new("p"), Position::Start, steps);
+        let table = batch.table(&Arc::default());
+        for key in ["keep", "name", "drop", "gone"] {
+            batch.push(Op::Put, true, table, key.as_bytes(), b"SECRET", 7);
+        }
+        batch.mark(Position::at("name"));
+        batch
+    }
+
+    fn edited(steps: Steps) -> Batch {
+        let mut batch = batch(steps);
+        let each = |row: Row<'_>, draft: &mut Draft| match row.key {
+            b"name" => {
+                draft.key(b"other");
+                draft.body(|out| {
+                    out.extend_from_slice(b"mask");
+                    Ok(true)
+                })?;
+                Ok(Edit::Draft)
+            }
+            b"gone" => Ok(Edit::Remove),
+            b"drop" => Ok(Edit::LeaveOut),
+            _ => Ok(Edit::Keep),
+        };
+        batch.edit(each).unwrap();
+        batch
+    }
+
+    #[test]
+    fn edited_changes_keep_their_positions() {
+        for steps in [Steps::Ordinal, Steps::Key] {
+            let (before, after) = (batch(steps), edited(steps));
+            let rows: Vec<_> = after.rows().map(|row| (row.op, row.fresh, row.key, row.body, row.from)).collect();
+            let nothing = &b""[..];
+            assert_eq!(rows[0], (Op::Put, true, &b"keep"[..], &b"SECRET"[..], None));
+            assert_eq!(rows[1], (Op::Put, true, &b"other"[..], &b"mask"[..], None));
+            assert_eq!(rows[2], (Op::Delete, true, nothing, nothing, None));
+            assert_eq!(rows[3], (Op::Delete, false, &b"gone"[..], nothing, None));
+            let left: Vec<_> = after.rows().map(|row| row.is_left_out()).collect();
+            assert_eq!(left, [false, false, true, false]);
+            for index in 0..4 {
+                assert_eq!(after.position(index), before.position(index));
+            }
+            assert_eq!((after.marks(), after.upto()), (before.marks(), before.upto()));
+        }
+    }
+
+    #[test]
+    fn delete_of_an_empty_key_is_not_left_out() {
+        let mut page = Batch::unpooled();
+        page.begin(&PartitionId::new("p"), Position::Start, Steps::Key);
+        let table = page.table(&Arc::default());
+        page.push(Op::Delete, false, table, b"", b"", 0);
+        page.edit(|_, _| Ok(Edit::Keep)).unwrap();
+        assert!(!page.row(0).is_left_out());
+        page.forget_left_out();
+        assert_eq!((page.len(), page.forgotten()), (1, 0));
+    }
+
+    #[test]
+    fn left_out_and_replaced_bytes_are_erased_from_memory() {
+        let after = edited(Steps::Key);
+        let found = after.buffers.arena.windows(6).filter(|bytes| bytes == b"SECRET").count();
+        assert_eq!(found, 1, "only the unchanged row still contains it");
+    }
+
+    #[test]
+    fn moved_change_keeps_its_old_key_unless_removed() {
+        let moved = |edit: Edit| {
+            let mut batch = Batch::unpooled();
+            batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+            let table = batch.table(&Arc::default());
+            batch.push_moved(Op::Patch, false, table, b"k", b"b", Some(b"older"), 0);
+            batch.edit(|_, _| Ok(edit)).unwrap();
+            batch.row(0).from.map(<[u8]>::to_vec)
+        };
+        assert_eq!(moved(Edit::Draft).as_deref(), Some(&b"older"[..]));
+        assert_eq!(moved(Edit::LeaveOut), None);
+        assert_eq!(moved(Edit::Remove), None);
+    }
+
+    #[test]
+    fn page_without_left_out_rows_ends_at_a_kept_key() {
+        for (left_out, kept, upto) in [
+            (&["a", "d"][..], &["b", "c"][..], "c"),
+            (&["d", "c"], &["a", "b"], "b"),
+            (&[], &["a", "b", "c", "d"], "d"),
+        ] {
+            let mut page = Batch::unpooled();
+            page.begin(&PartitionId::new("!snapshot/1/r"), Position::Start, Steps::Key);
+            let table = page.table(&Arc::default());
+            for key in ["a", "b", "c", "d"] {
+                page.push(Op::Put, false, table, key.as_bytes(), b"", 0);
+                if matches!(key, "b" | "d") {
+                    page.mark(Position::at(key));
+                }
+            }
+            let out = |row: Row<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
+            page.edit(|row, _| Ok(if out(row) { Edit::LeaveOut } else { Edit::Keep })).unwrap();
+            let trailing = page.forget_left_out();
+            assert_eq!(page.forgotten(), left_out.len() as u64);
+            page.end_with_last_change(trailing);
+            let keys: Vec<_> = page.rows().map(|row| std::str::from_utf8(row.key).unwrap()).collect();
+            let passed = left_out.iter().filter(|key| **key < upto).count() as u64;
+            assert_eq!((keys.as_slice(), page.forgotten()), (kept, passed));
+            assert_eq!((page.upto(), page.closed()), (&Position::at(upto), kept.len()));
+            let before_b = kept.iter().filter(|key| **key <= "b").count();
+            assert_eq!(page.marks()[0].changes, before_b);
+            assert_eq!(page.position(kept.len() - 1), Position::at(*kept.last().unwrap()));
+        }
+    }
+
+    #[test]
+    fn emptied_page_can_be_filled_again() {
+        let mut page = batch(Steps::Key);
+        page.edit(|_, _| Ok(Edit::LeaveOut)).unwrap();
+        page.forget_left_out();
+        page.unmark();
+        assert_eq!((page.len(), page.upto(), page.forgotten()), (0, &Position::Start, 4));
+        let table = page.table(&Arc::default());
+        page.push(Op::Put, false, table, b"z", b"", 0);
+        page.mark(Position::at("z"));
+        assert_eq!(page.position(0), Position::at("z"));
+    }
+}

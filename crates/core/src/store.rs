@@ -1,0 +1,133 @@
+//! The contract of a store: reads the current rows of a source or a sink, for copies, comparisons and repairs.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use crate::model::{Batch, Position, Table};
+use crate::source::Fut;
+
+/// A part of a store that is scanned in key order, from its first key to its last.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Range {
+    /// Name of the range, made of the table and the bounds (keys in hexadecimal). The engine saves the scan's progress
+    /// in a partition such as `!snapshot/1/<name>`. After a restart the store rebuilds the range from this name alone.
+    pub name: String,
+    /// The table whose rows are in the range.
+    pub table: Arc<Table>,
+}
+
+/// The identity and definition of a table, recorded when the table is copied. A later comparison of two stamps shows
+/// whether the stream may have missed changes of the table.
+#[derive(Clone, Debug)]
+pub struct Stamp {
+    /// Identity of the table. It changes if the table is dropped and created again under the same name.
+    pub id: String,
+    /// The parts of the table's definition and publication that decide which row changes the stream delivers. Empty if
+    /// the store does not know them.
+    pub fingerprint: String,
+    /// A function that compares an older and a newer fingerprint of one table. It returns whether the stream has
+    /// delivered every row change between the two.
+    pub is_continuous: fn(&str, &str) -> bool,
+}
+
+/// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. The range includes the key `from` and excludes
+/// the key `to`. If `from` or `to` is empty, the range is unbounded at that end.
+pub fn between(from: &[u8], to: &[u8]) -> String {
+    format!("{}..{}", hex(from), hex(to))
+}
+
+/// Returns the two keys in a name that [`between`] made, or `None` for any other name.
+pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (from, to) = name.split_once("..")?;
+    Some((unhex(from)?, unhex(to)?))
+}
+
+impl Range {
+    /// Returns the name of the subrange between the keys `from` and `to`, for [`Store::range`]. The store decides which
+    /// of the two bounds is inclusive. Returns `None` unless `self` is the full range of a key-value layout.
+    pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
+        Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
+    }
+
+    /// Returns the lower bound of `part`, or `None` if `part` is not a subrange of `self`; see [`Range::part`].
+    pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
+        Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writing to a string does not fail");
+        text
+    })
+}
+
+fn unhex(text: &str) -> Option<Vec<u8>> {
+    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
+    let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect::<Option<Vec<u8>>>()?;
+    rest.is_empty().then_some(bytes)
+}
+
+/// Reads the current rows of a source or a sink.
+pub trait Store: Send + Sync {
+    /// Checks that every configured table can be copied. Called before the first copy of a stream. If some tables
+    /// cannot be copied, fails with [`crate::error::Fault::Config`] and names them all. After the first copy, the store
+    /// leaves such tables out instead of failing.
+    fn begin(&self) -> Fut<'_, ()>;
+
+    /// Returns the tables of the store that are within the stream's scope. A key-value layout has one table, without a
+    /// name. A destination that does not exist yet has none. A source that does not exist is an error.
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>>;
+
+    /// Returns the current [`Stamp`] of `table`, which must come from [`Store::tables`]. Returns `None` if the store
+    /// has no stamp for this table.
+    fn stamp(&self, table: &Table) -> Option<Stamp>;
+
+    /// Divides the store into about `count` ranges of similar size, at least one per table. Together they cover every
+    /// possible key exactly once, including keys that do not exist yet.
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>>;
+
+    /// Rebuilds a range of [`Store::ranges`] from its name.
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range>;
+
+    /// Fills `batch` with puts: the rows of `range` after the position `after`, in scan order, up to about `fill_bytes`
+    /// bytes. Marks the position of the last row in the batch, or [`Position::End`] if the range is done. The caller
+    /// must first call [`Batch::begin`] with [`crate::model::Steps::Key`]. The store may then change [`Batch::steps`]
+    /// to [`crate::model::Steps::Cursor`].
+    ///
+    /// Each call returns one *page* of the scan. A row that does not change during the scan is in exactly one page. A
+    /// row that is added after the first page may be missing. So if the store can change, start to follow its changes
+    /// before you scan it.
+    ///
+    /// Each call must read the current rows; `crates/engine/src/flow/window.rs` depends on that. Only a store from
+    /// [`Store::frozen`] may continue its last query instead, which makes the first copy faster.
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch>;
+
+    /// Fills `batch` with one put for each of `keys` that exists in `table`, in any order.
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch>;
+
+    /// Waits until `scan` and `get` see every change that is in the source's log now, even if the tail has not returned
+    /// that change yet. In PostgreSQL a commit is in the log before other sessions see it. So this waits for the
+    /// transactions that are in the log but not yet visible.
+    fn visible(&self) -> Fut<'_, ()>;
+
+    /// Returns a view of the same store as it was at one moment. The view lasts as long as the returned store lives.
+    /// Returns `None` if the backend has no such view.
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_range_names_are_parsed() {
+        for (from, to) in [(&b""[..], &b""[..]), (b"/a", b""), (b"", b"b"), (b"/a\0\xff", b"/b")] {
+            assert_eq!(bounds(&between(from, to)), Some((from.to_vec(), to.to_vec())));
+        }
+        for broken in ["", "2f", "2f..3", "xx..yy", "é..", "2f....", "+1..", "2f."] {
+            assert_eq!(bounds(broken), None, "{broken}");
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Reads one map of the configuration file, key by key.
+//!
+//! If a value is wrong, the error names the key, its line and what is expected there, but never the value. A section
+//! records which keys are requested. [`Section::finish`] fails if the map has other keys, so the list of known keys
+//! always matches the code.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::model::Layout;
+use crate::timing::Timing;
+use crate::yaml::expand::{self, Environment};
+use crate::yaml::secret::Secret;
+use crate::yaml::tree::{Key, Node, Value, shown};
+use crate::yaml::{units, write};
+
+/// Data that all sections of a file share.
+pub struct Context<'a> {
+    /// The name of the file, for errors.
+    pub file: &'a str,
+    /// Looks up the variables and files in `${…}`.
+    pub environment: &'a dyn Environment,
+    /// Notes for the user that are not errors.
+    pub notes: RefCell<Vec<String>>,
+    /// The timing of the process, which becomes part of the settings of each side.
+    pub timing: Timing,
+}
+
+impl Context<'_> {
+    /// Returns an error about a line of the file.
+    pub fn error(&self, line: u64, what: impl std::fmt::Display) -> Error {
+        Error::config(format!("cannot read {} line {line}: {what}", self.file))
+    }
+
+    /// Adds a note about a line of the file.
+    pub fn note(&self, line: u64, what: impl std::fmt::Display) {
+        self.notes.borrow_mut().push(format!("{} line {line}: {what}", self.file));
+    }
+}
+
+/// One map of the configuration file.
+pub struct Section<'a> {
+    /// The file that is being read.
+    pub context: &'a Context<'a>,
+    /// The words that locate this section in error messages, such as `` in `src` ``. Empty for the top level.
+    location: String,
+    /// The line on which the section begins.
+    pub line: u64,
+    entries: Vec<Entry<'a>>,
+    requested: RefCell<Vec<&'static str>>,
+    /// A section that provides the keys which are missing here.
+    defaults: Option<&'a Section<'a>>,
+}
+
+struct Entry<'a> {
+    key: &'a Key,
+    node: &'a Node,
+    used: Cell<bool>,
+}
+
+impl<'a> Section<'a> {
+    /// Reads a node as a map.
+    pub fn new(context: &'a Context<'a>, name: &str, node: &'a Node) -> Result<Self> {
+        let location = if name.is_empty() { String::new() } else { format!(" in `{name}`") };
+        let entries = match &node.value {
+            Value::Map(entries) => {
+                entries.iter().map(|(key, node)| Entry { key, node, used: Cell::new(false) }).collect()
+            }
+            Value::Null => Vec::new(),
+            other if name.is_empty() => {
+                let what = format!("expected keys such as `src:` and `dst:`, found {}", other.name());
+                return Err(context.error(node.line, what));
+            }
+            other => {
+                let what = format!("`{name}` must be a map of keys, found {}", other.name());
+                return Err(context.error(node.line, what));
+            }
+        };
+        Ok(Self { context, location, line: node.line, entries, requested: RefCell::default(), defaults: None })
+    }
+
+    /// Returns this section with `defaults` as the fallback for missing keys.
+    #[must_use]
+    pub fn or_else(self, defaults: &'a Section<'a>) -> Self {
+        Self { defaults: Some(defaults), ..self }
+    }
+
+    /// Returns the node of a key, and marks the key as known. A key without a value counts as missing.
+    pub fn node(&self, key: &'static str) -> Option<&'a Node> {
+        self.own(key).or_else(|| self.defaults?.own(key))
+    }
+
+    /// Returns the node of a key in this section itself, and marks the key as known. Ignores the defaults.
+    pub fn own(&self, key: &'static str) -> Option<&'a Node> {
+        self.requested.borrow_mut().push(key);
+        let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
+        entry.used.set(true);
+        (!matches!(entry.node.value, Value::Null)).then_some(entry.node)
+    }
+
+    /// Returns whether the section has a key. Does not mark the key as known.
+    pub fn has(&self, key: &str) -> bool {
+        self.entries.iter().any(|entry| entry.key.name == key)
+    }
+
+    /// Returns the line of a key, or the line of the section if the key is missing.
+    pub fn line_of(&self, key: &str) -> u64 {
+        match self.entries.iter().find(|entry| entry.key.name == key) {
+            Some(entry) => entry.key.line,
+            None => self.defaults.filter(|defaults| defaults.has(key)).map_or(self.line, |all| all.line_of(key)),
+        }
+    }
+
+    /// Returns an error about a key.
+    pub fn wrong(&self, key: &str, what: impl std::fmt::Display) -> Error {
+        self.context.error(self.line_of(key), format!("`{key}`{} {what}", self.location))
+    }
+
+    fn mistyped(&self, key: &str, expected: &str, node: &Node) -> Error {
+        let hint = match node.value {
+            Value::Bool(_) | Value::Int(_) | Value::Float(_) if expected == TEXT => "; put it in quotes",
+            _ => "",
+        };
+        self.wrong(key, format!("must be {expected}, found {}{hint}", node.value.name()))
+    }
+
+    fn expand(&self, key: &str, text: &str) -> Result<String> {
+        expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
+    }
+
+    /// Reads the value of `key` as text, and passes it to `parse`, which returns `None` if it is invalid. `is_allowed`
+    /// says which other YAML types, such as numbers, to convert to text. Any remaining type is an error. `expected`
+    /// describes a valid value, for errors.
+    fn parsed<T>(
+        &self,
+        key: &'static str,
+        expected: &str,
+        is_allowed: fn(&Value) -> bool,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let Some(node) = self.node(key) else { return Ok(None) };
+        let text = match &node.value {
+            Value::Text(text) => self.expand(key, text)?,
+            value if is_allowed(value) => write::written(value),
+            _ => return Err(self.mistyped(key, expected, node)),
+        };
+        parse(&text).map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
+    }
+
+    /// Reads a text, and replaces each `${…}` in it.
+    pub fn text(&self, key: &'static str) -> Result<Option<String>> {
+        self.parsed(key, TEXT, |_| false, |text| Some(text.to_owned()))
+    }
+
+    /// Reads a secret: a text that must never be printed, such as a password.
+    pub fn secret(&self, key: &'static str) -> Result<Option<Secret>> {
+        let template = match self.node(key).map(|node| &node.value) {
+            Some(Value::Text(text)) if text.contains("${file:") => Some(text.clone()),
+            _ => None,
+        };
+        Ok(self.text(key)?.map(|text| Secret::new(text, template)))
+    }
+
+    /// Reads a text. Fails if the key is missing or the text is empty.
+    pub fn required(&self, key: &'static str, meaning: &str) -> Result<String> {
+        self.required_secret(key, meaning).map(|text| text.reveal().to_owned())
+    }
+
+    /// Reads a secret, like [`Self::secret`]. Fails if the key is missing or the text is empty.
+    pub fn required_secret(&self, key: &'static str, meaning: &str) -> Result<Secret> {
+        match self.secret(key)? {
+            Some(text) if !text.reveal().is_empty() => Ok(text),
+            Some(_) => Err(self.wrong(key, format!("is empty; it must be {meaning}"))),
+            None => Err(self.missing(key, meaning)),
+        }
+    }
+
+    /// Returns the error for a required key that is missing.
+    pub fn missing(&self, key: &str, meaning: &str) -> Error {
+        if let Some(entry) = self.entries.iter().find(|entry| entry.key.name != key && shown(&entry.key.name) == key) {
+            return self.context.error(entry.key.line, format!("`{key}`{} {MISSING_SPACE}", self.location));
+        }
+        self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.location))
+    }
+
+    /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as Teleport does.
+    pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
+        self.parsed(key, "true or false", |value| matches!(value, Value::Bool(_)), |text| text.parse().ok())
+    }
+
+    /// Reads a whole number from `least` to `most`.
+    pub fn number(&self, key: &'static str, least: i64, most: i64) -> Result<Option<i64>> {
+        let expected = match (least, most) {
+            (i64::MIN, i64::MAX) => "a whole number".to_owned(),
+            _ => format!("a whole number from {least} to {most}"),
+        };
+        let parse = |text: &str| text.trim().parse::<i64>().ok().filter(|value| (least..=most).contains(value));
+        self.parsed(key, &expected, |value| matches!(value, Value::Int(_)), parse)
+    }
+
+    /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
+    pub fn rate(&self, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>> {
+        let expected = format!("a number from {least} to {most}");
+        let parse = |text: &str| text.trim().parse::<f64>().ok().filter(|value| (least..=most).contains(value));
+        let rate = self.parsed(key, &expected, |value| matches!(value, Value::Int(_) | Value::Float(_)), parse)?;
+        Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
+    }
+
+    /// Reads a size in bytes, which must be at least `least`.
+    pub fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
+        match self.parsed(key, units::SIZE, |value| matches!(value, Value::Int(_)), units::size)? {
+            Some(size) if size < least => Err(self.wrong(key, format!("must be at least {}MiB", least >> 20))),
+            size => Ok(size),
+        }
+    }
+
+    /// Reads a duration, such as `10s`.
+    pub fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
+        self.parsed(key, units::DURATION, |_| false, units::duration)
+    }
+
+    /// Reads one of the words in `words`, in upper or lower case. Returns the value that `words` gives for the word.
+    pub fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
+        let expected = || format!("one of {}", words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", "));
+        let given = match self.node(key) {
+            None => return Ok(None),
+            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?,
+            // YAML reads `on` and `off` as booleans, but `sync: OFF` means the word.
+            Some(Node { value: Value::Bool(value), .. }) => if *value { "on" } else { "off" }.to_owned(),
+            Some(node) => return Err(self.mistyped(key, &expected(), node)),
+        };
+        let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&given));
+        found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
+    }
+
+    /// Reads the setting `layout` of a backend that holds no audit events.
+    pub fn layout(&self) -> Result<Layout> {
+        let what = "can be `audit` only for dynamodb and postgresql; Teleport keeps no audit events in this backend";
+        let (layout, is_audit) = self.layout_or_audit()?;
+        if is_audit { Err(self.wrong("layout", what)) } else { Ok(layout) }
+    }
+
+    /// Reads the key `layout`. Returns the layout, and whether the value is `audit`. `audit` gives [`Layout::Raw`].
+    pub fn layout_or_audit(&self) -> Result<(Layout, bool)> {
+        let words =
+            [("teleport", (Layout::Teleport, false)), ("raw", (Layout::Raw, false)), ("audit", (Layout::Raw, true))];
+        Ok(self.choice("layout", &words)?.unwrap_or_default())
+    }
+
+    /// Reads a list of texts. A single text counts as a list of one.
+    pub fn texts(&self, key: &'static str) -> Result<Option<Vec<String>>> {
+        const EXPECTED: &str = "a list of texts";
+        let nodes = match self.node(key) {
+            None => return Ok(None),
+            Some(node @ Node { value: Value::Text(_), .. }) => std::slice::from_ref(node),
+            Some(Node { value: Value::List(nodes), .. }) => nodes,
+            Some(node) => return Err(self.mistyped(key, EXPECTED, node)),
+        };
+        let mut texts = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            let Value::Text(text) = &node.value else {
+                let what =
+                    format!("`{key}`{} must be {EXPECTED}, but its list contains {}", self.location, node.value.name());
+                return Err(self.context.error(node.line, what));
+            };
+            texts.push(self.expand(key, text)?);
+        }
+        Ok(Some(texts))
+    }
+
+    /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
+    pub fn scalar(&self, key: &'static str) -> Result<Option<Scalar>> {
+        match self.node(key) {
+            None => Ok(None),
+            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text).map(Scalar::Text).map(Some),
+            Some(Node { value: Value::Bool(value), .. }) => Ok(Some(Scalar::Bool(*value))),
+            Some(Node { value: Value::Int(value), .. }) => Ok(Some(Scalar::Int(*value))),
+            Some(node) => Err(self.mistyped(key, "text, a whole number, true or false", node)),
+        }
+    }
+
+    /// Whether the value of `key` is a list.
+    pub fn is_list(&self, key: &'static str) -> bool {
+        matches!(self.node(key), Some(Node { value: Value::List(_), .. }))
+    }
+
+    /// Returns whether a key has a value, here or in the defaults. An empty list does not count.
+    pub fn has_value(&self, key: &'static str) -> bool {
+        match self.node(key).map(|node| &node.value) {
+            None => false,
+            Some(Value::List(nodes)) => !nodes.is_empty(),
+            Some(_) => true,
+        }
+    }
+
+    /// Reads a list of sections. A single section counts as a list of one.
+    pub fn sections(&self, key: &'static str) -> Result<Option<Vec<Section<'a>>>> {
+        let nodes = match self.node(key) {
+            None => return Ok(None),
+            Some(node @ Node { value: Value::Map(_), .. }) => std::slice::from_ref(node),
+            Some(Node { value: Value::List(nodes), .. }) => nodes,
+            Some(node) => return Err(self.mistyped(key, "a list of maps", node)),
+        };
+        nodes.iter().map(|node| Section::new(self.context, key, node)).collect::<Result<_>>().map(Some)
+    }
+
+    /// Reads a section inside this one.
+    pub fn section(&self, key: &'static str) -> Result<Option<Section<'a>>> {
+        self.node(key).map(|node| Section::new(self.context, key, node)).transpose()
+    }
+
+    /// Marks `keys` as known without reading them. Use it for keys that only Teleport needs.
+    pub fn accept(&self, keys: &[&'static str]) {
+        for key in keys {
+            self.node(key);
+        }
+    }
+
+    /// Fails if the section has a key that no code has requested.
+    pub fn finish(self) -> Result<()> {
+        let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else { return Ok(()) };
+        let mut known = self.requested.into_inner();
+        known.sort_unstable();
+        known.dedup();
+        let name = shown(&entry.key.name);
+        if name != entry.key.name {
+            return Err(self.context.error(entry.key.line, format!("`{name}`{} {MISSING_SPACE}", self.location)));
+        }
+        let near = known.iter().map(|key| (distance(name, key), *key)).min().filter(|(far, _)| *far <= 2);
+        let hint = match near {
+            Some((_, key)) => format!("did you mean `{key}`?"),
+            None => format!("known keys are {}", known.join(", ")),
+        };
+        Err(self.context.error(entry.key.line, format!("unknown key `{name}`{}; {hint}", self.location)))
+    }
+}
+
+const TEXT: &str = "text";
+
+/// The end of the error message for a malformed key, such as `key:value` without a space after the colon.
+const MISSING_SPACE: &str = "is not followed by a colon and a space, so YAML reads its value as part of the key";
+
+/// A single value: not a list and not a map.
+pub enum Scalar {
+    /// A string.
+    Text(String),
+    /// `true` or `false`.
+    Bool(bool),
+    /// A whole number.
+    Int(i128),
+}
+
+impl Scalar {
+    /// Returns the value as JSON.
+    pub fn json(&self) -> String {
+        match self {
+            Self::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
+            Self::Bool(value) => value.to_string(),
+            Self::Int(value) => value.to_string(),
+        }
+    }
+}
+
+/// Returns the edit distance (Levenshtein) between two words.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, left) in a.chars().enumerate() {
+        let mut diagonal = i;
+        row[0] = i + 1;
+        for (j, right) in b.iter().enumerate() {
+            let replaced = diagonal + usize::from(left != *right);
+            diagonal = row[j + 1];
+            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
+        }
+    }
+    row[b.len()]
+}

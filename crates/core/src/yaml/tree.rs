@@ -1,0 +1,188 @@
+//! Parses YAML into a tree in which every key and value knows its line.
+//!
+//! `section.rs` reads typed values from this tree. So each error can name the key, its line and what is expected.
+//! Errors never contain a value, because it may be a password. For the same reason, no type in this file that holds
+//! values implements `Debug`.
+
+use std::fmt;
+
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::options::NonFiniteFloatPolicy;
+use serde_saphyr::{DuplicateKeyPolicy, Error as YamlError, Spanned};
+
+use crate::error::{Error, Result};
+
+/// A value of the file, with its line.
+#[derive(Clone)]
+pub struct Node {
+    /// Number of the line, from 1.
+    pub line: u64,
+    /// The value itself.
+    pub value: Value,
+}
+
+/// A key of a map, with its line.
+#[derive(Clone)]
+pub struct Key {
+    /// The key. If no space follows the colon, YAML makes the value a part of the key; see [`shown`].
+    pub name: String,
+    /// Number of the line, from 1.
+    pub line: u64,
+}
+
+/// Returns the part of a key that is safe to show: its leading letters, digits, `_`, `-` and `.`. The rest may be a
+/// secret value, as in `password:abc` without a space.
+pub fn shown(name: &str) -> &str {
+    let ends_key = |c: char| !(c.is_alphanumeric() || matches!(c, '_' | '-' | '.'));
+    name.split(ends_key).next().unwrap_or_default()
+}
+
+/// A YAML value.
+#[derive(Clone)]
+pub enum Value {
+    /// No value.
+    Null,
+    /// `true` or `false`.
+    Bool(bool),
+    /// A whole number.
+    Int(i128),
+    /// A number with a fraction.
+    Float(f64),
+    /// A string.
+    Text(String),
+    /// A sequence.
+    List(Vec<Node>),
+    /// A mapping, in the order of the file.
+    Map(Vec<(Key, Node)>),
+}
+
+impl Value {
+    /// Returns the type of the value, for errors.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Null => "nothing",
+            Self::Bool(_) => "a boolean",
+            Self::Int(_) | Self::Float(_) => "a number",
+            Self::Text(_) => "text",
+            Self::List(_) => "a list",
+            Self::Map(_) => "a map of keys",
+        }
+    }
+}
+
+impl Node {
+    /// Returns whether the value is exactly this text.
+    pub fn is_text(&self, text: &str) -> bool {
+        matches!(&self.value, Value::Text(value) if value == text)
+    }
+
+    /// Whether the value is the number 0.
+    pub fn is_zero(&self) -> bool {
+        matches!(self.value, Value::Int(0))
+    }
+}
+
+/// Parses one YAML document. `file` is the name of the file, for errors.
+pub fn parse(file: &str, text: &str) -> Result<Node> {
+    let options = serde_saphyr::options! {
+        with_snippet: false,
+        duplicate_keys: DuplicateKeyPolicy::Error,
+        non_finite_float_policy: NonFiniteFloatPolicy::AsString,
+    };
+    serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options).map(Node::from).map_err(|error| {
+        let line = error.location().map_or(1, |location| location.line());
+        Error::config(format!("cannot read {file} line {line}: {}", sentence(&error)))
+    })
+}
+
+/// Describes a parser error in one sentence. Avoids the parser's own message where that could reveal a value.
+fn sentence(error: &YamlError) -> String {
+    match error {
+        YamlError::DuplicateMappingKey { key: Some(key), .. } => {
+            format!("the key `{}` is set twice; remove one of the two", shown(key))
+        }
+        YamlError::DuplicateMappingKey { .. } => "a key is set twice; remove one of the two".into(),
+        YamlError::MultipleDocuments { .. } => {
+            "a second YAML document begins; write several pipelines as a list under `pipelines`".into()
+        }
+        YamlError::ExternalMessage { msg, .. } => format!("not valid YAML: {msg}"),
+        YamlError::InvalidUtf8Input => "not valid YAML: the file is not UTF-8".into(),
+        YamlError::NullIntoString { .. } => "not valid YAML: a key is empty".into(),
+        YamlError::WithSnippet { error, .. } => sentence(error),
+        _ => "not valid YAML".into(),
+    }
+}
+
+impl From<Spanned<Value>> for Node {
+    fn from(spanned: Spanned<Value>) -> Self {
+        Self { line: spanned.referenced.line(), value: spanned.value }
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Builder)
+    }
+}
+
+struct Builder;
+
+impl<'de> Visitor<'de> for Builder {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_none<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(Value::Bool(value))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(Value::Int(value.into()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(Value::Int(value.into()))
+    }
+
+    fn visit_i128<E>(self, value: i128) -> Result<Value, E> {
+        Ok(Value::Int(value))
+    }
+
+    fn visit_u128<E>(self, value: u128) -> Result<Value, E> {
+        Ok(i128::try_from(value).map_or(Value::Float(value as f64), Value::Int))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(Value::Float(value))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(Value::Text(value.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
+        let mut nodes = Vec::new();
+        while let Some(node) = list.next_element::<Spanned<Value>>()? {
+            nodes.push(node.into());
+        }
+        Ok(Value::List(nodes))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let mut nodes = Vec::new();
+        while let Some((key, node)) = map.next_entry::<Spanned<String>, Spanned<Value>>()? {
+            nodes.push((Key { line: key.referenced.line(), name: key.value }, node.into()));
+        }
+        Ok(Value::Map(nodes))
+    }
+}

@@ -1,0 +1,40 @@
+//! Writes keys and values as YAML. Each value stays in one line, whatever it contains. Keys are written as they are.
+
+use crate::yaml::tree::{Key, Node, Value};
+
+/// Returns a key with its value, as one line.
+pub fn line(key: &str, value: &Value) -> String {
+    format!("{key}: {}\n", written(value))
+}
+
+/// Formats a map on one line, as `{ key: value, … }`.
+pub fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
+    let all: Vec<_> = keys.map(|(key, node)| format!("{}: {}", key.name, written(&node.value))).collect();
+    format!("{{ {} }}", all.join(", "))
+}
+
+/// Formats a value on one line.
+pub(super) fn written(value: &Value) -> String {
+    match value {
+        Value::Null => "null".to_owned(),
+        Value::Bool(value) => value.to_string(),
+        Value::Int(value) => value.to_string(),
+        Value::Float(value) => value.to_string(),
+        Value::Text(text) => quoted(text),
+        Value::List(all) => {
+            format!("[{}]", all.iter().map(|node| written(&node.value)).collect::<Vec<_>>().join(", "))
+        }
+        Value::Map(keys) => map(keys.iter()),
+    }
+}
+
+/// Quotes a text as in JSON, which is valid YAML. Also escapes the unprintable characters that JSON leaves as they are.
+fn quoted(text: &str) -> String {
+    let escaped = |c: char| if is_unprintable(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    serde_json::Value::from(text).to_string().chars().map(escaped).collect()
+}
+
+/// Whether a YAML parser may refuse a character, or read it as the end of a line.
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}

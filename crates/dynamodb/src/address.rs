@@ -1,0 +1,63 @@
+//! Records the address of each request, so that an error can name that address and any proxy in between.
+//!
+//! The client chooses the address for each request, by region, account and settings. So the address is known only when
+//! a request is sent.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use aws_sdk_dynamodb::config::interceptors::BeforeTransmitInterceptorContextRef;
+use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
+use driftless_aws::parts;
+use hyper_util::client::proxy::matcher::Matcher;
+
+/// The address of a client's last request, without its path.
+#[derive(Clone, Debug, Default)]
+pub struct LastAddress(Arc<Mutex<Option<String>>>);
+
+impl LastAddress {
+    /// Returns the address, and the proxy if there is one; `None` before the first request.
+    pub fn name(&self) -> Option<String> {
+        let url = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        Some(match proxy(&url, &Matcher::from_env()) {
+            Some(proxy) => format!("{url} through the proxy {proxy}, which an environment variable sets"),
+            None => url,
+        })
+    }
+}
+
+/// Returns host and port of the proxy that the client uses for `url`; never its user and password.
+fn proxy(url: &str, rules: &Matcher) -> Option<String> {
+    let found = rules.intercept(&url.parse().ok()?)?;
+    let port = found.uri().port().map(|port| format!(":{port}")).unwrap_or_default();
+    Some(format!("{}{port}", found.uri().host()?))
+}
+
+impl Intercept for LastAddress {
+    fn name(&self) -> &'static str {
+        "driftless-way"
+    }
+
+    fn read_before_transmit(
+        &self,
+        context: &BeforeTransmitInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let url = parts(context.request().uri()).map(|(scheme, address)| format!("{scheme}://{address}"));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = url;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_is_shown_without_its_password() {
+        let rules = Matcher::builder().all("http://user:planted@10.0.0.9:3128").no("localhost").build();
+        let named = |url| proxy(url, &rules);
+        assert_eq!(named("https://dynamodb.eu-west-1.amazonaws.com").as_deref(), Some("10.0.0.9:3128"));
+        assert_eq!(named("http://localhost:8000"), None);
+    }
+}

@@ -1,0 +1,173 @@
+//! Checks the tables of one side for problems before a pipeline uses them. Only reads.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Finding, Layout, Level};
+
+use super::connect::Access;
+use super::cut::MAX_KEYS;
+use super::describe::{Described, describe, expiry};
+use super::item::EXPIRES;
+use super::options::{Options, Role};
+use super::read::Reader;
+use super::store::refuse_unless_teleport;
+use super::stream::{self, Streams};
+use super::{create, units};
+
+/// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
+pub async fn findings(access: &Access) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let role = access.options().role;
+    if access.options().region.is_none()
+        && let Ok(region) = access.region().await
+    {
+        let what = format!("`region` is not set; driftless looks for table {} in {region}", access.table());
+        found.push(Finding::note(what));
+    }
+    match describe(access, access.table()).await {
+        Err(error) => found.push(Finding::of_error(&error)),
+        Ok(Some(table)) => check_table(access, &table, &mut found).await,
+        Ok(None) if role == Role::Sink => {
+            let what = format!("table {} does not exist yet; `run` and `clone` create it", access.table());
+            found.push(Finding::note(what));
+        }
+        Ok(None) => {
+            let what = access.at(&format!("table {} does not exist", access.table()));
+            found.push(Finding::error(what, "check `table_name`, `region` and the account"));
+        }
+    }
+    if role == Role::Sink {
+        check_checkpoint_table(access, &mut found).await;
+    }
+    found
+}
+
+async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding>) {
+    let options = access.options();
+    if options.layout == Layout::Teleport
+        && let Err(error) = refuse_unless_teleport(&options.table, table)
+    {
+        return found.push(Finding::of_error(&error));
+    }
+    if !table.ready {
+        let what = format!("table {} is being created or deleted", options.table);
+        found.push(Finding::warning(what, "wait until its status is ACTIVE"));
+    }
+    match may_read(access).await {
+        Err(error) => found.push(Finding::of_error(&error)),
+        Ok(false) if options.role == Role::Source => {
+            let what = format!("table {} holds no Teleport items", options.table);
+            found.push(Finding::error(what, "set `table_name` to the table in Teleport's own configuration"));
+        }
+        Ok(_) => {}
+    }
+    if options.layout == Layout::Teleport {
+        check_expiry(access, found).await;
+    }
+    match options.role {
+        Role::Source => {
+            if table.shape.kms {
+                let what =
+                    "the table is encrypted with a KMS key; a table that driftless creates gets DynamoDB's own key";
+                let advice = "to use your own key there, too, create the table yourself, or set its key later with \
+                              `aws dynamodb update-table --sse-specification`";
+                found.push(Finding::new(Level::Note, what, advice));
+            }
+            check_reading(table, options, found);
+            check_stream(access, table, found).await;
+        }
+        Role::Sink => check_writing(table, found),
+    }
+}
+
+/// Tries to read the table. Returns false only if the table has Teleport's layout but no Teleport items.
+async fn may_read(access: &Access) -> Result<bool> {
+    let reader = Reader::new(access);
+    match access.options().layout {
+        Layout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
+        Layout::Teleport => reader.has_teleport_items().await,
+    }
+}
+
+async fn check_expiry(access: &Access, found: &mut Vec<Finding>) {
+    let table = access.table();
+    let advice = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
+    let what = match expiry(access).await {
+        Err(error) => return found.push(Finding::of_error(&error)),
+        Ok(Some(attribute)) if attribute == EXPIRES => return,
+        Ok(Some(_)) => format!("items of table {table} expire by an attribute other than `{EXPIRES}`"),
+        Ok(None) => format!("items of table {table} do not expire"),
+    };
+    found.push(Finding::warning(what, advice));
+}
+
+fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>) {
+    let provisioned = table.shape.units.map(|(read, _)| read);
+    let limit = options.max_read_units(provisioned);
+    let units = table.bytes.div_ceil(4 << 10).max(table.items.div_ceil(4));
+    let time = |rate: u32| format!(" ({} s at {rate} a second)", units.div_ceil(u64::from(rate)));
+    let time = limit.map(time).unwrap_or_default();
+    // Keys are read with eventual consistency, which takes half as many units.
+    let probes = match options.layout {
+        Layout::Teleport => units.saturating_mul(MAX_KEYS as u64).checked_div(table.items).unwrap_or(0).min(units) / 2,
+        Layout::Raw => 0,
+    };
+    let probes =
+        if probes > 0 { format!(", and up to {probes} more to divide the keys into ranges") } else { String::new() };
+    let what =
+        format!("the table has about {} items; one copy takes about {units} read units{time}{probes}", table.items);
+    found.push(Finding::note(what));
+    if let (Some(limit), Some(provisioned)) = (options.read_limit, provisioned)
+        && i64::from(limit) > provisioned / 2
+    {
+        found.push(Finding::warning(
+            format!("`read_limit` lets a copy take {limit} of the table's {provisioned} read units a second"),
+            "lower `read_limit`, so that the application is not throttled; the default is at most a third of the units",
+        ));
+    }
+    let written = units::of_items(table.items, table.bytes);
+    found.push(Finding::note(format!(
+        "if the destination is DynamoDB, the first copy takes about {written} write units"
+    )));
+}
+
+/// Checks whether driftless can follow the table's stream, and counts the stream's shards.
+async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Finding>) {
+    let arn = match stream::followable(access.options(), table) {
+        Ok(Some(arn)) => arn,
+        Ok(None) => return found.push(Finding::note("the table has no stream; `run` turns on a stream of new images")),
+        Err(error) => return found.push(Finding::error(error.to_string(), "`clone` and `verify` need no stream")),
+    };
+    match Streams::new(access).list(&arn).await {
+        Err(error) => found.push(Finding::of_error(&error)),
+        Ok(listing) => {
+            let what = format!(
+                "the table's stream has {} shards, {} of them without child shards; DynamoDB keeps changes for 24 \
+                 hours, and may throttle a shard that has more than two readers; each Teleport auth server is a reader",
+                listing.shards.len(),
+                stream::lineage::leaves(&listing.shards).len(),
+            );
+            found.push(Finding::new(Level::Note, what, "`reader_budget` sets how often driftless reads a shard"));
+        }
+    }
+}
+
+fn check_writing(table: &Described, found: &mut Vec<Finding>) {
+    let Some(write) = table.shape.write_capacity() else { return };
+    found.push(Finding::warning(
+        format!("the table and its indexes allow {write} write units a second; a transaction takes two per KiB"),
+        "raise this limit for the first copy, or switch the table to on-demand billing",
+    ));
+}
+
+/// Adds a note if driftless will create the checkpoint table, or an error if another program uses that table.
+async fn check_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
+    match create::find_checkpoint_table(access).await {
+        Err(error) => found.push(Finding::of_error(&error)),
+        Ok(None) => {
+            let name = &access.options().checkpoints;
+            let what = format!("table {name}, for checkpoints, does not exist yet; `run` and `clone` create it");
+            found.push(Finding::note(what));
+        }
+        Ok(Some(_)) => {}
+    }
+}

@@ -1,0 +1,261 @@
+//! Changes a stream's records in the checkpoint table. Each change is one transaction. [`super::ledger`] describes the
+//! records, and [`driftless_core::conditional`] decides what changes.
+//!
+//! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
+//! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
+//! name. The claim then replaces all lanes by a new set, called a *division*. The new lanes start at the old frontier.
+//! Their checkpoint gets a mark which says that the data from before that frontier is missing from the table.
+
+use aws_sdk_dynamodb::Client;
+use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
+use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
+use driftless_core::conditional::{Claimed, StoredStream};
+use driftless_core::error::{Error, Result};
+use driftless_core::ledger::Takeover;
+use driftless_core::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
+
+use super::change::Change;
+use super::connect::{Access, is_transient};
+use super::fault::{Cause, cause, of_cause, of_reason};
+use super::inspect;
+use super::ledger::{self, Own, SLOTS, Stream, n, s};
+use super::txn::{self, incomplete};
+use super::writer::DynamoLane;
+
+/// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
+/// data table. If a removed stream has left its reservation of the data table behind, `holder` names that stream.
+pub async fn claim(
+    access: &Access,
+    claim: &Claim,
+    takeover: &Takeover,
+    mut stored: Option<StoredStream<Own>>,
+    table_id: String,
+    holder: Option<String>,
+) -> Result<Option<Claimed<DynamoLane>>> {
+    let division = match &stored {
+        Some(stored) if !takeover.divides => stored.own.division.clone(),
+        // The name is random, so that no later division uses it again.
+        _ => uuid::Uuid::new_v4().simple().to_string()[..12].to_owned(),
+    };
+    let mut actions = Vec::new();
+    if let Some(stored) = stored.as_mut().filter(|_| takeover.divides) {
+        inspect::reread_lanes(access, &claim.stream, stored).await?;
+        actions = divide(access, claim, stored, &division, &table_id)?;
+    }
+    let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
+    let stream = Stream::after(claim, takeover, (access.table(), table_id), &division, version);
+    actions.push(main_record(access, claim, &stream)?);
+    actions.push(lane_record(access, claim, takeover, &division)?);
+    if !takeover.foreign {
+        actions.push(reserve(access, &claim.stream, holder.as_deref())?);
+    }
+    if !write(access, &claim.to_string(), actions).await? {
+        return Ok(None);
+    }
+    let (lane, base) = inspect::lane(access, &claim.stream, &division, claim.lane).await?;
+    let lane = lane.filter(|lane| lane.epoch == takeover.epoch);
+    let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed the lane")))?;
+    if let Some(StoredStream { own, .. }) = stored {
+        // Ignore a failure. Old records do no harm, because their names are never used again.
+        let old = if takeover.divides { &own.records[..] } else { &[] };
+        remove(access, &claim.stream, own.leftovers.iter().chain(old)).await.unwrap_or_default();
+    }
+    let record = lane.record(&base);
+    let positions = super::writer::Positions::of(&record, &lane);
+    Ok(Some(Claimed { record, positions, lane: DynamoLane::new(access, claim, &division, takeover.epoch) }))
+}
+
+/// Builds the action that writes the stream's main record. The action fails if another process wrote the record first.
+fn main_record(access: &Access, claim: &Claim, stream: &Stream) -> Result<TransactWriteItem> {
+    let mut record = Change::of(ledger::key(claim.stream.as_str(), ledger::MAIN));
+    for (name, value) in stream.item(claim.stream.as_str()) {
+        if name != ledger::STREAM && name != ledger::RECORD {
+            record.set(&name, value);
+        }
+    }
+    match stream.version {
+        1 => record.require_absent(),
+        version => record.require("Version", n(version - 1)),
+    }
+    record.action(&access.options().checkpoints)
+}
+
+/// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
+fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &str) -> Result<TransactWriteItem> {
+    let mut lane = Change::of(ledger::key(claim.stream.as_str(), &ledger::lane(division, claim.lane)));
+    lane.set("Epoch", n(takeover.epoch));
+    match &takeover.lane {
+        None => {
+            lane.set("Number", n(0));
+            lane.require_absent();
+        }
+        Some(found) => {
+            lane.require("Epoch", n(found.epoch));
+            if claim.seen_commit.is_some() {
+                lane.require("Number", n(found.number));
+            }
+        }
+    }
+    lane.action(&access.options().checkpoints)
+}
+
+/// Builds the actions that replace the lanes. The actions delete the current lanes, and save their frontier as the
+/// start of the new lanes. `next` names the new set of lanes (division). `table_id` is the id of the data table.
+fn divide(
+    access: &Access,
+    claim: &Claim,
+    stored: &StoredStream<Own>,
+    next: &str,
+    table_id: &str,
+) -> Result<Vec<TransactWriteItem>> {
+    let (ours, stream) = (&access.options().checkpoints, claim.stream.as_str());
+    let mut frontier = stored.record.frontier();
+    // If the stream has no positions yet, the new table lacks nothing.
+    if stored.own.is_other_table(table_id) && !frontier.is_empty() {
+        frontier.advance(&StreamMark::Replaced.id(), &Position::End);
+    }
+    let mut actions = end_lanes(access, &claim.stream, stored, true)?;
+    for slot in 0..SLOTS {
+        let inside = ledger::slot(&frontier, slot);
+        if !inside.is_empty() {
+            actions.push(txn::put(ours, ledger::positions(stream, &ledger::base(next, slot), &inside))?);
+        }
+    }
+    Ok(actions)
+}
+
+/// Builds the actions that delete the records of all claimed lanes. Each action requires that the lane's epoch is
+/// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
+fn end_lanes(
+    access: &Access,
+    stream: &StreamId,
+    stored: &StoredStream<Own>,
+    must_be_idle: bool,
+) -> Result<Vec<TransactWriteItem>> {
+    let claimed = (0..).zip(&stored.record.lanes).filter(|(_, lane)| lane.epoch > 0);
+    let end = |(number, lane): (u16, &LaneRecord)| {
+        let record = ledger::lane(&stored.own.division, number);
+        let mut same = vec![("Epoch", n(lane.epoch))];
+        same.extend(must_be_idle.then(|| ("Number", n(lane.number))));
+        delete(access, stream.as_str(), &record, &same)
+    };
+    claimed.map(end).collect()
+}
+
+/// Builds the action that deletes a record, if its attributes have the values in `same`.
+fn delete(access: &Access, stream: &str, record: &str, same: &[(&str, AttributeValue)]) -> Result<TransactWriteItem> {
+    let conditions: Vec<_> = same.iter().map(|(name, _)| format!("#{name} = :{name}")).collect();
+    let mut delete = Delete::builder()
+        .table_name(&access.options().checkpoints)
+        .set_key(Some(ledger::key(stream, record)))
+        .condition_expression(conditions.join(" AND "));
+    for (name, value) in same {
+        delete = delete
+            .expression_attribute_names(format!("#{name}"), *name)
+            .expression_attribute_values(format!(":{name}"), value.clone());
+    }
+    Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
+}
+
+/// Builds the action that reserves the data table for the pipeline of `stream`. If a removed stream has left its
+/// reservation behind, `holder` names that stream, and the action takes over the reservation.
+fn reserve(access: &Access, stream: &StreamId, holder: Option<&str>) -> Result<TransactWriteItem> {
+    let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
+    let pipeline = Slice::pipeline(stream.as_str());
+    held.set("By", s(pipeline));
+    held.require_absent_or("By", &[pipeline, holder.unwrap_or(pipeline)]);
+    held.action(&access.options().checkpoints)
+}
+
+/// Writes the data table's `id` into the record of `stream`, unless the record already has one. The id is missing if
+/// the stream was claimed before the table existed.
+pub async fn note_table(access: &Access, stream: &StreamId, id: &str) -> Result<()> {
+    let mut record = Change::of(ledger::key(stream.as_str(), ledger::MAIN));
+    record.set("TableId", s(id));
+    record.require("Table", s(access.table()));
+    record.require("TableId", s(""));
+    // If a condition does not hold, another claim has already recorded the id.
+    let action = record.action(&access.options().checkpoints)?;
+    write(access, &format!("record which table stream {stream} writes to"), vec![action]).await.map(drop)
+}
+
+/// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a transient cause,
+/// such as a conflict. If the answer is lost, returns an error. The caller must then read the records again, because
+/// the transaction may have been applied.
+async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
+    let client = access.client().await?;
+    match client.transact_write_items().set_transact_items(Some(actions)).send().await {
+        Ok(_) => Ok(true),
+        Err(error) if matches!(cause(&error), Cause::Canceled) => {
+            let reasons = match error.as_service_error() {
+                Some(TransactWriteItemsError::TransactionCanceledException(error)) => error.cancellation_reasons(),
+                _ => &[],
+            };
+            let fatal = |cause: &Cause| !matches!(cause, Cause::ConditionFailed) && !is_transient(*cause);
+            reasons.iter().filter_map(of_reason).find(fatal).map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
+        }
+        Err(error) if matches!(cause(&error), Cause::Throttled | Cause::Conflict) => Ok(false),
+        Err(error) => Err(access.fault(attempt, &error)),
+    }
+}
+
+async fn remove(access: &Access, stream: &StreamId, records: impl Iterator<Item = &String>) -> Result<()> {
+    for record in records {
+        let (table, key) = (&access.options().checkpoints, ledger::key(stream.as_str(), record));
+        let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
+        access.send("delete old checkpoint records", delete).await?;
+    }
+    Ok(())
+}
+
+/// Increments the heartbeat counter of the lane `number`. Takes the lane's epoch from `stored`.
+pub async fn heartbeat(access: &Access, stream: &StreamId, number: u16, stored: &StoredStream<Own>) -> Result<()> {
+    let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
+    let answer = access
+        .client()
+        .await?
+        .update_item()
+        .table_name(&access.options().checkpoints)
+        .set_key(Some(ledger::key(stream.as_str(), &ledger::heartbeat(&stored.own.division, number))))
+        .update_expression("SET #epoch = :epoch ADD #count :one")
+        // A late heartbeat of an older epoch must not count for a newer epoch.
+        .condition_expression("attribute_not_exists(#epoch) OR #epoch <= :epoch")
+        .expression_attribute_names("#epoch", "Epoch")
+        .expression_attribute_names("#count", "Count")
+        .expression_attribute_values(":epoch", n(lane.epoch))
+        .expression_attribute_values(":one", n(1))
+        .send()
+        .await;
+    match answer {
+        Ok(_) => Ok(()),
+        Err(error) if cause(&error) == Cause::ConditionFailed => Ok(()),
+        Err(error) => Err(access.fault(&format!("send a heartbeat for lane {number} of stream {stream}"), &error)),
+    }
+}
+
+/// Deletes the records of a stream. Returns false if the stream was claimed since `stored` was read.
+pub async fn forget(access: &Access, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+    let mut actions = end_lanes(access, stream, stored, false)?;
+    actions.push(delete(access, stream.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
+    if !stored.record.foreign {
+        actions.push(release(access, stream)?);
+    }
+    let is_gone = write(access, &format!("forget stream {stream}"), actions).await?;
+    if is_gone {
+        remove(access, stream, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
+    }
+    Ok(is_gone)
+}
+
+/// Builds the action that ends the reservation of the data table by `stream`, so that another stream may write to it.
+fn release(access: &Access, stream: &StreamId) -> Result<TransactWriteItem> {
+    let held = Delete::builder()
+        .table_name(&access.options().checkpoints)
+        .set_key(Some(ledger::key(ledger::RESERVED, access.table())))
+        .condition_expression("attribute_not_exists(#by) OR #by = :stream")
+        .expression_attribute_names("#by", "By")
+        .expression_attribute_values(":stream", s(Slice::pipeline(stream.as_str())))
+        .build()
+        .map_err(|_| incomplete())?;
+    Ok(TransactWriteItem::builder().delete(held).build())
+}

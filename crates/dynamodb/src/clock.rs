@@ -1,0 +1,55 @@
+//! Reads DynamoDB's clock: every answer of the service contains the time.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use aws_sdk_dynamodb::config::interceptors::BeforeDeserializationInterceptorContextRef;
+use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
+use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
+use driftless_core::error::Result;
+
+use super::connect::Access;
+
+/// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
+pub async fn ahead(access: &Access) -> Result<Option<i64>> {
+    let clock = Clock::default();
+    // Every response has a `Date` header, even the error for a missing table.
+    let answer = access.try_send(|client| {
+        client.describe_table().table_name(access.table()).customize().interceptor(clock.clone()).send()
+    });
+    drop(answer.await?);
+    Ok(clock.second().map(|second| second - local_time()))
+}
+
+/// Returns this machine's time, in seconds since the Unix epoch. It is the fallback if a response has no time.
+pub fn local_time() -> i64 {
+    std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
+}
+
+/// An interceptor that saves the `Date` header of each response.
+#[derive(Clone, Debug, Default)]
+pub struct Clock(Arc<Mutex<Option<i64>>>);
+
+impl Clock {
+    /// Returns the time of the last answer, in seconds since the Unix epoch; `None` if the answer had no time.
+    pub fn second(&self) -> Option<i64> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Intercept for Clock {
+    fn name(&self) -> &'static str {
+        "driftless-clock"
+    }
+
+    fn read_before_deserialization(
+        &self,
+        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let date = context.response().headers().get("date");
+        let date = date.and_then(|date| DateTime::from_str(date, DateTimeFormat::HttpDate).ok());
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = date.map(|date| date.secs());
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! Shows the items of a raw table as columns. Each key attribute has its own column. The column `item` holds all other
+//! attributes as DynamoDB JSON, because the items of one table may have different attributes. Pure.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use aws_sdk_dynamodb::types::AttributeValue;
+use driftless_core::convert::columns::{Columns, Description, Type, bytes};
+use driftless_core::error::Result;
+use driftless_core::model::{Row, Table};
+use serde_json::{Map, Value, json};
+
+use super::body::{self, Attributes};
+use super::layout::Keys;
+use super::shape::Shape;
+
+/// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
+#[derive(Default)]
+pub(super) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
+
+impl Columns for DynamoColumns {
+    fn describe(&self, table: &Arc<Table>) -> Result<Description> {
+        let shape = Shape::decode(&table.shape)?;
+        let parts = [Some(&shape.hash), shape.range.as_ref()].into_iter().flatten();
+        let mut columns: Vec<_> =
+            parts.map(|part| (part.name.clone(), if part.kind == 'B' { Type::Bytes } else { Type::Text })).collect();
+        let key = (0..columns.len()).collect();
+        let is_taken = columns.iter().any(|(name, _)| name == "item");
+        columns.push((if is_taken { "__item" } else { "item" }.to_owned(), Type::Json));
+        Ok(Description { columns, key, signature: shape.key(), ..Description::default() })
+    }
+
+    fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, keys) = match &mut *last {
+            Some(known) if Arc::ptr_eq(&known.0, table) => known,
+            other => other.insert((Arc::clone(table), Keys::raw(&Shape::decode(&table.shape)?))),
+        };
+        let attributes = keys.attributes(key)?;
+        let plain = |name| match attributes.get(name) {
+            Some(AttributeValue::S(text) | AttributeValue::N(text)) => text.as_str().into(),
+            Some(AttributeValue::B(blob)) => bytes(blob.as_ref()),
+            _ => Value::Null,
+        };
+        Ok(keys.names().into_iter().map(plain).collect())
+    }
+
+    fn values(&self, row: Row<'_>) -> Result<Vec<Value>> {
+        let mut values = self.key(row.table, row.key)?;
+        values.push(typed_map(&body::decode(row.body)?).to_string().into());
+        Ok(values)
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        Err(super::convert::no_patches())
+    }
+}
+
+fn typed_map(attributes: &Attributes) -> Value {
+    attributes.iter().map(|(name, value)| (name.clone(), typed(value))).collect::<Map<_, _>>().into()
+}
+
+fn typed(value: &AttributeValue) -> Value {
+    match value {
+        AttributeValue::S(text) => json!({ "S": text }),
+        AttributeValue::N(text) => json!({ "N": text }),
+        AttributeValue::B(blob) => json!({ "B": bytes(blob.as_ref()) }),
+        AttributeValue::Bool(truth) => json!({ "BOOL": truth }),
+        AttributeValue::M(map) => json!({ "M": typed_map(map) }),
+        AttributeValue::L(list) => json!({ "L": list.iter().map(typed).collect::<Vec<_>>() }),
+        AttributeValue::Ss(texts) => json!({ "SS": texts }),
+        AttributeValue::Ns(texts) => json!({ "NS": texts }),
+        AttributeValue::Bs(blobs) => json!({ "BS": blobs.iter().map(|blob| bytes(blob.as_ref())).collect::<Vec<_>>() }),
+        _ => json!({ "NULL": true }),
+    }
+}

@@ -1,0 +1,221 @@
+//! Divides Teleport's keys into parts of about equal size, while reading only a few of the keys.
+//!
+//! DynamoDB cannot count keys without reading their items. A *probe* requests the first keys of a range. It returns
+//! only keys, but costs read units for the whole items. To need few probes, [`cuts`] treats the keys as a prefix tree:
+//! a *branch* holds all keys with the same prefix. A branch is *heavy* if it has enough keys to fill a probe. `cuts`
+//! splits heavy branches, level by level, until there are several heavy branches per part. If a heavy branch stays
+//! unsplit, `cuts` estimates its size from the sibling branches that were split.
+
+use std::future::Future;
+
+use driftless_core::error::Result;
+
+/// LIMIT: keys that one probe of a range returns.
+const PROBE_KEYS: usize = 50;
+/// [`cuts`] stops splitting when there are this many heavy branches per part. A higher number makes the parts more even
+/// in size.
+const BRANCHES: usize = 4;
+/// LIMIT: how many requests one call of [`cuts`] may send. Together they take a second or two. About half of them are
+/// probes, and the others read a single key.
+const REQUESTS: usize = 300;
+
+/// LIMIT: the most keys that one call of [`cuts`] reads, even in a huge table.
+pub const MAX_KEYS: usize = REQUESTS / 2 * PROBE_KEYS;
+
+/// A range of keys that begin with the same characters.
+struct Branch {
+    first: String,
+    /// The end of the range, exclusive.
+    end: String,
+    /// How many keys the branch has, counted or estimated.
+    count: usize,
+    is_split: bool,
+}
+
+impl Branch {
+    fn heavy(&self) -> bool {
+        self.count >= PROBE_KEYS
+    }
+}
+
+/// Which keys of a range to return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyQuery {
+    /// The first keys of the range, at most this many.
+    First(usize),
+    /// The last key of the range.
+    Last,
+}
+
+/// Sends the requests for keys, and counts how many more are allowed.
+struct Prober<A> {
+    ask: A,
+    left: usize,
+}
+
+impl<A, F> Prober<A>
+where
+    A: Fn(String, String, KeyQuery) -> F,
+    F: Future<Output = Result<Vec<String>>>,
+{
+    async fn ask(&mut self, from: &str, end: &str, query: KeyQuery) -> Result<Vec<String>> {
+        self.left = self.left.saturating_sub(1);
+        (self.ask)(from.to_owned(), end.to_owned(), query).await
+    }
+
+    /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order.
+    async fn split(&mut self, whole: &Branch) -> Result<Vec<Branch>> {
+        let (mut found, mut first) = (Vec::new(), whole.first.clone());
+        let Some(last) = self.ask(&first, &whole.end, KeyQuery::Last).await?.pop() else { return Ok(found) };
+        let depth = first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
+        loop {
+            let next = prefix_end(&first, depth);
+            let is_more = next <= last && self.left > 0;
+            let beyond = if is_more { self.ask(&next, &whole.end, KeyQuery::First(1)).await?.pop() } else { None };
+            let end = if beyond.is_some() { next } else { whole.end.clone() };
+            let probe = KeyQuery::First(PROBE_KEYS);
+            let count = if self.left > 0 { self.ask(&first, &end, probe).await?.len() } else { PROBE_KEYS };
+            found.push(Branch { first, end, count, is_split: false });
+            let Some(beyond) = beyond else { return Ok(found) };
+            first = beyond;
+        }
+    }
+}
+
+/// Divides the keys from `from` up to `end` into at most `parts` parts. Returns the boundaries: the first key of each
+/// part after the first. The callback `ask` reads the first keys or the last key of a range, as the [`KeyQuery`] says.
+pub async fn cuts<F>(
+    from: &str,
+    end: &str,
+    parts: usize,
+    ask: impl Fn(String, String, KeyQuery) -> F,
+) -> Result<Vec<String>>
+where
+    F: Future<Output = Result<Vec<String>>>,
+{
+    if parts < 2 {
+        return Ok(Vec::new());
+    }
+    let mut prober = Prober { ask, left: REQUESTS };
+    let seen = prober.ask(from, end, KeyQuery::First(PROBE_KEYS)).await?;
+    let Some(first) = seen.first() else { return Ok(Vec::new()) };
+    let mut all = vec![Branch { first: first.clone(), end: end.to_owned(), count: seen.len(), is_split: false }];
+    let (mut level, mut families) = (0..1, Vec::new());
+    let heavy = |all: &[Branch]| all.iter().filter(|branch| branch.heavy()).count();
+    while prober.left > 0 && (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
+        let next = all.len();
+        for at in level {
+            if all[at].heavy() && prober.left > 0 {
+                let inner = prober.split(&all[at]).await?;
+                families.push((at, all.len()..all.len() + inner.len()));
+                all.extend(inner);
+            }
+        }
+        level = next..all.len();
+    }
+    // Count from the leaves up: a split branch has as many keys as its children together.
+    for (parent, inner) in families.into_iter().rev() {
+        all[parent].count = weigh(&mut all[inner]);
+        all[parent].is_split = true;
+    }
+    all.retain(|branch| !branch.is_split);
+    all.sort_unstable_by(|a, b| a.first.cmp(&b.first));
+    Ok(evenly(all, parts))
+}
+
+/// Returns how many keys `branches` have together. The count of a heavy branch that was not split is only a lower
+/// bound, so this function first raises that count to the mean count of the split branches.
+fn weigh(branches: &mut [Branch]) -> usize {
+    let known: Vec<usize> = branches.iter().filter(|branch| branch.is_split).map(|branch| branch.count).collect();
+    let mean = known.iter().sum::<usize>() / known.len().max(1);
+    for branch in branches.iter_mut().filter(|branch| !branch.is_split && branch.heavy()) {
+        branch.count = branch.count.max(mean);
+    }
+    branches.iter().map(|branch| branch.count).sum()
+}
+
+fn evenly(branches: Vec<Branch>, parts: usize) -> Vec<String> {
+    let part = branches.iter().map(|branch| branch.count).sum::<usize>().div_ceil(parts).max(1);
+    let (mut cuts, mut passed) = (Vec::new(), 0);
+    for branch in branches {
+        if passed >= part * (cuts.len() + 1) && cuts.len() + 1 < parts {
+            cuts.push(branch.first);
+        }
+        passed += branch.count;
+    }
+    cuts
+}
+
+/// Returns the exclusive upper bound of the keys that begin with the first `depth + 1` characters of `key`.
+fn prefix_end(key: &str, depth: usize) -> String {
+    let Some((at, last)) = key.char_indices().nth(depth) else {
+        // `key` has no character at `depth`, so the range holds only `key` itself.
+        return format!("{key}\0");
+    };
+    let head = key.get(..at).unwrap_or_default();
+    // Skips surrogates, which are not characters.
+    let next = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32);
+    next.map_or_else(|| format!("{head}{last}{}", char::MAX), |next| format!("{head}{next}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn cut(keys: &BTreeSet<String>, parts: usize) -> (Vec<usize>, usize) {
+        let read = Cell::new(0);
+        let ask = |from: String, end: String, query: KeyQuery| {
+            let range = keys.range(from..end);
+            let found: Vec<_> = match query {
+                KeyQuery::First(most) => range.take(most).cloned().collect(),
+                KeyQuery::Last => range.last().cloned().into_iter().collect(),
+            };
+            read.set(read.get() + found.len());
+            async move { Ok(found) }
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let cuts = runtime.block_on(cuts("t", "u", parts, ask)).unwrap();
+        assert!(cuts.is_sorted() && cuts.len() < parts.max(1));
+        let begins = std::iter::once("t".to_owned()).chain(cuts.iter().cloned());
+        let ends = cuts.iter().cloned().chain(["u".to_owned()]);
+        let sizes: Vec<_> = begins.zip(ends).map(|(from, end)| keys.range(from..end).count()).collect();
+        assert_eq!(sizes.iter().sum::<usize>(), keys.len(), "the parts must contain every key");
+        (sizes, read.get())
+    }
+
+    #[test]
+    fn parts_are_of_similar_size_and_few_keys_are_read() {
+        let nodes = (0..40_000u32).map(|n| format!("t/nodes/default/{:08x}", n.wrapping_mul(2_654_435_761)));
+        let rest = (0..300).map(|n| format!("t/web/users/user-{n}/pwd"));
+        let keys: BTreeSet<_> = nodes.chain(rest).collect();
+        for parts in [2, 4, 16] {
+            let (sizes, read) = cut(&keys, parts);
+            assert_eq!(sizes.len(), parts);
+            let most = *sizes.iter().max().unwrap();
+            assert!(most <= 3 * 40_300 / parts, "{parts}: {sizes:?}");
+            assert!(read <= MAX_KEYS + REQUESTS, "{parts}: {read}");
+        }
+    }
+
+    #[test]
+    fn unusual_keys_are_divided_without_loss() {
+        let max = char::MAX;
+        for keys in [
+            vec![],
+            vec!["t".to_owned()],
+            vec!["t".into(), "t\0".into(), "t\0\0".into()],
+            vec![format!("t{max}"), format!("t{max}{max}"), "t\u{d7ff}".into(), "t\u{e000}".into()],
+        ] {
+            let keys: BTreeSet<_> = keys.into_iter().collect();
+            for parts in 1..5 {
+                cut(&keys, parts);
+            }
+        }
+        let many: BTreeSet<_> = (0..999).map(|n| format!("t{}", "x".repeat(n))).collect();
+        cut(&many, 8);
+        assert_eq!(cut(&many, 1).1, 0);
+    }
+}

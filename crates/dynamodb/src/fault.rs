@@ -1,0 +1,337 @@
+//! Translates errors of DynamoDB, of the AWS client and of the connection into [`Error`].
+//!
+//! The service's messages can hold keys and values ("the parameter cannot be converted to a numeric value: …"). So our
+//! errors normally show only the call and the error code. They quote a message only to say who lacks which permission,
+//! or to name an index and its attribute. They never quote the AWS client's message about an unreadable answer. For a
+//! connection error they show the innermost cause, which contains no data.
+
+use std::error::Error as StdError;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use aws_credential_types::provider::error::CredentialsError;
+use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_dynamodb::types::CancellationReason;
+use driftless_aws::fault::{DENIED, because, chain, describe_response, find_cause, status};
+use driftless_core::error::{Error, Fault, root_cause};
+
+/// The error type of any call of the AWS client.
+pub trait ApiError: ProvideErrorMetadata + StdError + Send + Sync + 'static {}
+
+impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> ApiError for E {}
+
+/// The cause of an error, for callers that react differently to some causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The table does not exist.
+    Missing,
+    /// The table is being created, changed or removed.
+    InUse,
+    /// The service throttles the request.
+    Throttled,
+    /// Another transaction is changing one of the items.
+    Conflict,
+    /// A transaction was canceled, for reasons that the answer lists.
+    Canceled,
+    /// A condition of the request does not hold.
+    ConditionFailed,
+    /// The credentials lack the permission.
+    Denied,
+    /// The credentials are not valid.
+    BadCredentials,
+    /// The credentials have expired. A retry may succeed with new ones.
+    Expired,
+    /// An item or a request is too large.
+    TooLarge,
+    /// An index of the table cannot hold an item.
+    IndexMismatch,
+    /// The account has reached its limit of tables, or of simultaneous changes to tables.
+    Limit,
+    /// The client cannot make a valid request from its configuration.
+    BadConfig,
+    /// The service does not answer, or is unavailable at the moment.
+    Unavailable,
+    /// The answer is cut off, or is not DynamoDB's.
+    Unreadable,
+    /// The server does not support the call.
+    Unsupported,
+    /// The request itself is wrong.
+    InvalidRequest,
+}
+
+/// Returns the cause of an error of the AWS client.
+pub fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
+    match error {
+        SdkError::ServiceError(service) => {
+            let meta = service.err();
+            if meta.code().is_none() && status(service.raw()).is_some_and(|status| status < 300) {
+                return Cause::Unreadable;
+            }
+            of_code(meta.code().unwrap_or_default(), meta.message().unwrap_or_default())
+        }
+        SdkError::ResponseError(_) => Cause::Unreadable,
+        // Credentials were loaded once at startup. If they are missing now, their provider is unavailable.
+        _ if find_cause::<CredentialsError>(error).is_some() => Cause::Expired,
+        SdkError::ConstructionFailure(_) => Cause::BadConfig,
+        SdkError::DispatchFailure(failure) if failure.is_user() => Cause::BadConfig,
+        _ => Cause::Unavailable,
+    }
+}
+
+/// Returns why an action of a canceled transaction failed; `None` if the action did not fail.
+pub fn of_reason(reason: &CancellationReason) -> Option<Cause> {
+    let code = reason.code().filter(|code| *code != "None")?;
+    Some(of_code(code, reason.message().unwrap_or_default()))
+}
+
+/// Maps an error code to its cause. The code comes from a failed request, or from an action of a canceled transaction.
+fn of_code(code: &str, message: &str) -> Cause {
+    match code {
+        "ResourceNotFoundException" | "TableNotFoundException" => Cause::Missing,
+        "ResourceInUseException" | "TableInUseException" => Cause::InUse,
+        "ProvisionedThroughputExceededException"
+        | "ProvisionedThroughputExceeded"
+        | "ThrottlingException"
+        | "ThrottlingError"
+        | "Throttling"
+        | "RequestLimitExceeded" => Cause::Throttled,
+        "TransactionConflictException" | "TransactionConflict" | "TransactionInProgressException" => Cause::Conflict,
+        "TransactionCanceledException" => Cause::Canceled,
+        "ConditionalCheckFailedException" | "ConditionalCheckFailed" => Cause::ConditionFailed,
+        _ if DENIED.contains(&code) => Cause::Denied,
+        // The clock of this machine or of the service is off by minutes. The client learns the difference from this
+        // answer, and corrects the time of the next request.
+        "InvalidSignatureException"
+            if message.contains("Signature expired") || message.contains("Signature not yet current") =>
+        {
+            Cause::Expired
+        }
+        "UnrecognizedClientException"
+        | "InvalidSignatureException"
+        | "InvalidClientTokenId"
+        | "MissingAuthenticationTokenException"
+        | "MissingAuthenticationToken"
+        | "IncompleteSignatureException"
+        | "SignatureDoesNotMatch" => Cause::BadCredentials,
+        "ExpiredTokenException" | "ExpiredToken" | "RequestExpired" => Cause::Expired,
+        "LimitExceededException" => Cause::Limit,
+        "ItemCollectionSizeLimitExceededException" | "ItemCollectionSizeLimitExceeded" => Cause::TooLarge,
+        // This case must come before the search for "size": the message may name an attribute with that word.
+        "ValidationException" | "ValidationError" if is_index_mismatch(message) => Cause::IndexMismatch,
+        "ValidationException" | "ValidationError" if message.to_ascii_lowercase().contains("size") => Cause::TooLarge,
+        "UnknownOperationException" => Cause::Unsupported,
+        "ValidationException"
+        | "ValidationError"
+        | "SerializationException"
+        | "IdempotentParameterMismatchException" => Cause::InvalidRequest,
+        _ => Cause::Unavailable,
+    }
+}
+
+/// Fragments of DynamoDB's messages for an index key whose value is empty or has the wrong type.
+const INDEX_MISMATCH: [&str; 2] =
+    ["Type mismatch for Index Key ", "A value specified for a secondary index key is not supported"];
+
+fn is_index_mismatch(message: &str) -> bool {
+    INDEX_MISMATCH.iter().any(|said| message.contains(said))
+}
+
+/// Why an index cannot hold an item.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexMismatch {
+    /// The name of the index.
+    pub index: String,
+    /// The attribute in the key of the index.
+    pub attribute: String,
+    /// The type that the index requires: `S`, `N` or `B`. `None` if the index refused an empty value instead.
+    pub kind: Option<String>,
+}
+
+impl IndexMismatch {
+    /// Parses a message of the service, which has one of two forms: `… Index Key ATTRIBUTE Expected: S Actual: N
+    /// IndexName: INDEX` or `… IndexName: INDEX, IndexKey: ATTRIBUTE`. Neither holds a value. Returns `None` for any
+    /// other message.
+    pub fn read(message: &str) -> Option<Self> {
+        let owned = |index: &str, attribute: &str, kind: Option<&str>| Self {
+            index: index.trim().to_owned(),
+            attribute: attribute.to_owned(),
+            kind: kind.map(str::to_owned),
+        };
+        let (_, rest) = message.split_once(INDEX_MISMATCH[0]).or_else(|| message.split_once(INDEX_MISMATCH[1]))?;
+        if let Some((attribute, rest)) = rest.split_once(" Expected: ") {
+            let (kind, rest) = rest.split_once(" Actual: ")?;
+            return Some(owned(rest.split_once(" IndexName: ")?.1, attribute, Some(kind)));
+        }
+        let (index, attribute) = rest.split_once("IndexName: ")?.1.split_once(", IndexKey: ")?;
+        Some(owned(index, attribute.trim(), None))
+    }
+}
+
+/// Translates an error of the AWS client. `attempt` says what was being done.
+pub fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E, R>) -> Error {
+    let cause = cause(error);
+    let said = match error {
+        SdkError::ServiceError(service) => Some(describe_response(service.err(), service.raw())),
+        SdkError::DispatchFailure(_) | SdkError::TimeoutError(_) if cause == Cause::Unavailable => {
+            Some(root_cause(error))
+        }
+        _ => by_system(error),
+    };
+    because(of_cause(attempt, cause), said)
+}
+
+/// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
+pub fn of_cause(attempt: &str, cause: Cause) -> Error {
+    let (fault, what) = match cause {
+        Cause::Missing => (Fault::Refused, "the table does not exist; check `table_name`, `region` and the account"),
+        Cause::InUse => (Fault::Transient, "the table is being created, changed or deleted"),
+        Cause::Throttled => (
+            Fault::Throttled(Duration::from_secs(1)),
+            "the capacity of the table, or a limit of the account, is used up",
+        ),
+        Cause::Conflict => (Fault::Transient, "another transaction is changing the same items"),
+        Cause::Canceled => (Fault::Transient, "DynamoDB canceled the transaction"),
+        Cause::ConditionFailed => (Fault::Bug, "a condition of the request does not hold"),
+        Cause::Denied => (
+            Fault::Refused,
+            "AWS does not allow this; `driftless check --print-iam` prints the policy that driftless needs",
+        ),
+        Cause::BadCredentials => (Fault::Refused, "AWS rejects the credentials; check them and this machine's clock"),
+        Cause::Expired => (Fault::Transient, "the credentials have expired, or a clock is wrong"),
+        Cause::TooLarge => (Fault::Rejected, "an item, or a key of an index, is larger than DynamoDB allows"),
+        Cause::IndexMismatch => (Fault::Rejected, "an index of the table cannot hold an item"),
+        Cause::Limit => {
+            (Fault::Transient, "the account has reached its limit of tables, or of simultaneous changes to tables")
+        }
+        Cause::BadConfig => (Fault::Config, "the AWS client rejects the settings; check `region` and `endpoint`"),
+        Cause::Unavailable => (Fault::Transient, "DynamoDB does not answer or is unavailable"),
+        Cause::Unreadable => (
+            Fault::Transient,
+            "the answer is truncated, or not from DynamoDB; check `endpoint`, and any proxy in front of it",
+        ),
+        Cause::Unsupported => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
+        Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
+    };
+    Error::new(fault, format!("cannot {attempt}: {what}"))
+}
+
+/// Returns what the operating system says about a connection, such as refused, reset or no route.
+fn by_system(error: &(dyn StdError + 'static)) -> Option<String> {
+    let mut errors = chain(error).filter_map(|error| error.downcast_ref::<std::io::Error>());
+    errors.find(|io| io.raw_os_error().is_some()).map(ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_sdk_dynamodb::error::{ConnectorError, ErrorMetadata};
+    use driftless_aws::fault::of_credentials;
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct Said(ErrorMetadata);
+
+    impl std::fmt::Display for Said {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("said")
+        }
+    }
+
+    impl StdError for Said {}
+
+    impl ProvideErrorMetadata for Said {
+        fn meta(&self) -> &ErrorMetadata {
+            &self.0
+        }
+    }
+
+    fn said(code: &str, message: &str) -> SdkError<Said, ()> {
+        SdkError::service_error(Said(ErrorMetadata::builder().code(code).message(message).build()), ())
+    }
+
+    const MISMATCH: &str = "One or more parameter values were invalid: Type mismatch for Index Key size of it \
+                            Expected: S Actual: N IndexName: by-size";
+    const EMPTY: &str = "One or more parameter values are not valid. A value specified for a secondary index key is \
+                         not supported. The AttributeValue for a key attribute cannot contain an empty string value. \
+                         IndexName: by-size, IndexKey: size";
+
+    #[test]
+    fn index_requirement_is_read_from_the_error_message() {
+        let wants = |index: &str, attribute: &str, kind: Option<&str>| {
+            let (index, attribute, kind) = (index.to_owned(), attribute.to_owned(), kind.map(str::to_owned));
+            Some(super::IndexMismatch { index, attribute, kind })
+        };
+        assert_eq!(super::IndexMismatch::read(MISMATCH), wants("by-size", "size of it", Some("S")));
+        assert_eq!(super::IndexMismatch::read(EMPTY), wants("by-size", "size", None));
+        for other in ["", "Type mismatch for Index Key ", "Type mismatch for key k expected: S actual: N"] {
+            assert_eq!(super::IndexMismatch::read(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn each_error_code_has_its_cause_and_fault() {
+        use Cause::*;
+        for (code, message, wanted, reaction) in [
+            ("ResourceNotFoundException", "Requested resource not found", Missing, Fault::Refused),
+            ("ThrottlingException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
+            ("ProvisionedThroughputExceededException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
+            ("TransactionConflict", "", Conflict, Fault::Transient),
+            ("UnrecognizedClientException", "", BadCredentials, Fault::Refused),
+            ("ExpiredTokenException", "", Expired, Fault::Transient),
+            (
+                "InvalidSignatureException",
+                "Signature expired: 20260401T1200Z is now earlier than",
+                Expired,
+                Fault::Transient,
+            ),
+            (
+                "InvalidSignatureException",
+                "The request signature we calculated does not match",
+                BadCredentials,
+                Fault::Refused,
+            ),
+            ("AccessDeniedException", "", Denied, Fault::Refused),
+            ("ValidationException", "Item size has exceeded the maximum allowed size", TooLarge, Fault::Rejected),
+            ("ValidationException", "One or more parameter values were invalid", InvalidRequest, Fault::Bug),
+            ("ValidationError", MISMATCH, IndexMismatch, Fault::Rejected),
+            ("ValidationException", EMPTY, IndexMismatch, Fault::Rejected),
+            ("UnknownOperationException", "", Unsupported, Fault::Config),
+            ("InternalServerError", "", Unavailable, Fault::Transient),
+            ("SomethingNew", "", Unavailable, Fault::Transient),
+        ] {
+            let error = said(code, message);
+            assert_eq!(cause(&error), wanted, "{code}");
+            assert_eq!(fault("do something", &error).fault(), reaction, "{code}");
+        }
+    }
+
+    #[test]
+    fn only_permission_messages_are_shown() {
+        let denied = said("AccessDeniedException", "User: arn:x is not authorized to perform: dynamodb:Scan");
+        assert!(fault("scan", &denied).to_string().ends_with("perform: dynamodb:Scan"));
+        for code in ["ValidationException", "InternalServerError", "ResourceNotFoundException"] {
+            let told = fault("scan", &said(code, "cannot be converted to a numeric value: planted")).to_string();
+            assert!(!told.contains("planted"), "{told}");
+        }
+    }
+
+    #[test]
+    fn missing_credentials_differ_from_an_unreachable_service() {
+        let missing = || CredentialsError::not_loaded("planted");
+        let wrapped = SdkError::<Said, ()>::dispatch_failure(ConnectorError::other(missing().into(), None));
+        assert_eq!(cause(&wrapped), Cause::Expired);
+        assert_eq!(cause(&SdkError::<Said, ()>::timeout_error("planted")), Cause::Unavailable);
+        // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
+        let told = |error| of_credentials("find credentials", "there are none", &error);
+        assert_eq!(told(missing()).fault(), Fault::Refused);
+        let people =
+            "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: sso. ";
+        let people = told(CredentialsError::invalid_configuration(people));
+        assert!(people.fault() == Fault::Config && people.to_string().contains("IAM Identity Center"), "{people}");
+        assert!(!told(missing()).to_string().contains("planted"));
+        let away = SdkError::<Said, ()>::dispatch_failure(ConnectorError::io("planted".into()));
+        assert_eq!(told(CredentialsError::provider_error(away)).fault(), Fault::Transient);
+        let refused = CredentialsError::provider_error(said("AccessDenied", "planted"));
+        assert_eq!(told(refused).fault(), Fault::Refused);
+    }
+}

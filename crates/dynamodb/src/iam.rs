@@ -1,0 +1,126 @@
+//! Writes the AWS policies for a table: one for driftless, and one for auth servers. Pure.
+
+use driftless_aws::partition;
+use driftless_core::model::Layout;
+use serde_json::{Value, json};
+
+use super::options::{Options, Role};
+
+/// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
+/// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty
+/// table, and a new cluster.
+const SERVER: [&str; 16] = [
+    "BatchWriteItem",
+    "ConditionCheckItem",
+    "DeleteItem",
+    "DescribeStream",
+    "DescribeTable",
+    "DescribeTimeToLive",
+    "GetItem",
+    "GetRecords",
+    "GetShardIterator",
+    "PutItem",
+    "Query",
+    "Scan",
+    "UpdateContinuousBackups",
+    "UpdateItem",
+    "UpdateTable",
+    "UpdateTimeToLive",
+];
+
+/// Returns the policy that auth servers need to use the table as their backend.
+pub fn server_policy(options: &Options) -> Value {
+    let allowed = [
+        allow(options, "TeleportBackend", &options.table, &SERVER),
+        allow(options, "TeleportBackendStream", &format!("{}/stream/*", options.table), &SERVER),
+        // `driftless gate` reads from the checkpoint table whether the table was promoted.
+        allow(options, "DriftlessGate", &options.checkpoints, &["GetItem", "Query"]),
+    ];
+    json!({"Version": "2012-10-17", "Statement": allowed})
+}
+
+/// Returns a policy statement that allows `actions` on the resource `table/<table>`: a table or, for example, its
+/// stream. The statement applies to every account. If no region is configured, it applies to every region, too.
+fn allow(options: &Options, name: &str, table: &str, actions: &[&str]) -> Value {
+    let region = options.region.as_deref().unwrap_or("*");
+    let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();
+    let resource = format!("arn:{}:dynamodb:{region}:*:table/{table}", partition(region));
+    json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
+}
+
+/// Returns the policy for the side with these `options`.
+pub fn policy(options: &Options) -> Value {
+    let allow = |name: &str, table: &str, actions: &[&str]| allow(options, name, table, actions);
+    let walk = if options.layout == Layout::Raw { "Scan" } else { "Query" };
+    let read = ["DescribeTable", "DescribeTimeToLive", "BatchGetItem", walk];
+    let mut statements = match options.role {
+        Role::Source => {
+            let stream = ["DescribeStream", "GetShardIterator", "GetRecords"];
+            let manage = options.manage_stream.then(|| allow("DriftlessManages", &options.table, &["UpdateTable"]));
+            let all = [
+                allow("DriftlessReads", &options.table, &read),
+                allow("DriftlessFollows", &format!("{}/stream/*", options.table), &stream),
+                // If this table is a copy that was promoted, its checkpoint table holds the mark of the promotion.
+                allow("DriftlessReadsMark", &options.checkpoints, &["Query", "GetItem"]),
+            ];
+            all.into_iter().chain(manage).collect()
+        }
+        Role::Sink => {
+            // If the source's table is emptied (TRUNCATE), the destination is scanned for the items to delete.
+            let mut data = vec!["DescribeTable", "DescribeTimeToLive", "BatchGetItem", "Query", "Scan"];
+            data.extend(["PutItem", "DeleteItem", "CreateTable", "UpdateTimeToLive"]);
+            if options.recoverable {
+                data.push("UpdateContinuousBackups");
+            }
+            let ours = [
+                "DescribeTable",
+                "CreateTable",
+                "Query",
+                "Scan",
+                "GetItem",
+                "PutItem",
+                "UpdateItem",
+                "DeleteItem",
+                "ConditionCheckItem",
+            ];
+            vec![
+                allow("DriftlessWrites", &options.table, &data),
+                allow("DriftlessCheckpoints", &options.checkpoints, &ours),
+            ]
+        }
+    };
+    if let Some(role) = &options.role_arn {
+        // This statement is for the identity that assumes the role. All others are for the role itself.
+        let assume =
+            json!({"Sid": "DriftlessTakesRole", "Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role});
+        statements.push(assume);
+    }
+    json!({"Version": "2012-10-17", "Statement": statements})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iam_policy_grants_the_minimum_on_named_tables() {
+        let options = Options { region: Some("cn-north-1".into()), ..Options::new("s", Role::Source, "teleport") };
+        let text = policy(&options).to_string();
+        assert!(text.contains("arn:aws-cn:dynamodb:cn-north-1:*:table/teleport\""), "{text}");
+        assert!(text.contains(":table/teleport/stream/*\"") && text.contains("dynamodb:GetRecords"), "{text}");
+        for word in ["Put", "Delete", "Update", "Create", "Scan"] {
+            assert!(!text.contains(word), "{word}: {text}");
+        }
+        let role = Some("arn:aws:iam::1:role/r".into());
+        let text = policy(&Options { manage_stream: true, role_arn: role, ..options }).to_string();
+        assert!(text.contains("dynamodb:UpdateTable\"") && text.contains("sts:AssumeRole"), "{text}");
+        let sink = policy(&Options::new("s", Role::Sink, "teleport")).to_string();
+        assert!(sink.contains("table/teleport_driftless\"") && !sink.contains("table/*"), "{sink}");
+        let server = server_policy(&Options::new("s", Role::Sink, "teleport")).to_string();
+        assert!(
+            server.contains("table/teleport/stream/*\"") && server.contains("table/teleport_driftless\""),
+            "{server}"
+        );
+        assert!(!sink.contains("UpdateTable\"") && !sink.contains("DeleteTable") && !sink.contains("UpdateContinuous"));
+    }
+}

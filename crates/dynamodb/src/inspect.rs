@@ -1,0 +1,155 @@
+//! Reads the records of streams from the checkpoint table, see [`super::ledger`].
+//!
+//! A read outside a transaction, even a consistent read, may see only a part of a concurrent commit. So a claim first
+//! raises the lane's epoch, which fences off all older commits. Then the claim reads the lane's own item and the
+//! positions in one transaction.
+
+use aws_sdk_dynamodb::Client;
+use aws_sdk_dynamodb::types::{Get, TransactGetItem};
+use driftless_core::backoff::jitter;
+use driftless_core::conditional::{Neighbours, StoredStream};
+use driftless_core::error::Result;
+use driftless_core::model::StreamId;
+use tokio::time::sleep;
+
+use super::body::Attributes;
+use super::connect::Access;
+use super::create;
+use super::fault::{Cause, cause};
+use super::ledger::{self, Lane, Own, SLOTS, Slots, Stream, s};
+use super::txn::incomplete;
+
+/// LIMIT: how many times to retry reading a lane's records, if the read conflicts with a commit.
+const TRIES: u32 = 30;
+
+/// Reads everything that is stored about `stream`; `None` if there is nothing.
+pub async fn read(access: &Access, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
+    let attempt = format!("read the record of stream {stream}");
+    let (mut items, mut start) = (Vec::new(), None::<Attributes>);
+    loop {
+        let query = |client: Client| {
+            client
+                .query()
+                .table_name(&access.options().checkpoints)
+                .consistent_read(true)
+                .key_condition_expression("#stream = :stream")
+                .expression_attribute_names("#stream", ledger::STREAM)
+                .expression_attribute_values(":stream", s(stream.as_str()))
+                .set_exclusive_start_key(start.clone())
+                .send()
+        };
+        let answer = match access.try_send(query).await? {
+            Ok(answer) => answer,
+            Err(error) if cause(&error) == Cause::Missing => return Ok(None),
+            Err(error) => return Err(access.fault(&attempt, &error)),
+        };
+        items.extend(answer.items.unwrap_or_default());
+        start = answer.last_evaluated_key;
+        if start.is_none() {
+            return ledger::read(&items).map_err(|error| error.during(&attempt));
+        }
+    }
+}
+
+/// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record. Also
+/// returns the positions at which the lanes of `division` started.
+pub async fn lane(access: &Access, stream: &StreamId, division: &str, number: u16) -> Result<(Option<Lane>, Slots)> {
+    let mut records = vec![ledger::lane(division, number), ledger::heartbeat(division, number)];
+    records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
+    records.extend((0..SLOTS).map(|slot| ledger::base(division, slot)));
+    let get = |record: &String| {
+        let get = Get::builder().table_name(&access.options().checkpoints);
+        let get = get.set_key(Some(ledger::key(stream.as_str(), record))).build().map_err(|_| incomplete())?;
+        Ok(TransactGetItem::builder().get(get).build())
+    };
+    let gets = records.iter().map(get).collect::<Result<Vec<_>>>()?;
+    let mut tries = TRIES;
+    let answer = loop {
+        let get_all = |client: Client| client.transact_get_items().set_transact_items(Some(gets.clone())).send();
+        match access.try_send(get_all).await? {
+            Ok(answer) => break answer,
+            // A commit is changing one of the items.
+            Err(error) if tries > 0 && cause(&error) == Cause::Canceled => {
+                tries -= 1;
+                sleep(jitter(std::time::Duration::from_millis(10))).await;
+            }
+            Err(error) => return Err(access.fault(&format!("read lane {number} of stream {stream}"), &error)),
+        }
+    };
+    let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
+    let (found, heartbeat) = (items.next().flatten(), items.next().flatten());
+    let mut slots = || -> Result<Slots> {
+        let mut all = Slots::new();
+        for slot in 0..SLOTS {
+            if let Some(item) = items.next().flatten() {
+                all.insert(slot, ledger::read_positions(&item)?);
+            }
+        }
+        Ok(all)
+    };
+    let (at, base) = (slots()?, slots()?);
+    let Some(found) = found else { return Ok((None, base)) };
+    let mut lane = Lane { slots: at, ..Lane::read(&found)? };
+    lane.heartbeat = heartbeat.map(|heartbeat| Lane::read_heartbeat(&heartbeat)).transpose()?.unwrap_or_default();
+    Ok((Some(lane), base))
+}
+
+/// Rereads each lane in `stored` in a transaction, so that the lane's positions form a consistent snapshot.
+pub async fn reread_lanes(access: &Access, stream: &StreamId, stored: &mut StoredStream<Own>) -> Result<()> {
+    for (number, held) in (0..).zip(&mut stored.record.lanes) {
+        match lane(access, stream, &stored.own.division, number).await? {
+            (Some(found), base) => *held = found.record(&base),
+            // No process has claimed the lane since the last division.
+            (None, base) if held.epoch == 0 => held.checkpoint = Lane::default().checkpoint(&base),
+            // The lane is gone, so `stored` keeps its old record. The claim's transaction compares that record and
+            // fails. Then the claim starts again.
+            (None, _) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Finds the other streams that write to the same table as `stream`. [`Neighbours::proof`] names the stream that has
+/// reserved the table, if any. That stream may have no record, if an operator has deleted the record by hand.
+pub async fn neighbours(access: &Access, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
+    let mut found = Neighbours { streams: Vec::new(), proof: None };
+    if create::find_checkpoint_table(access).await?.is_none() {
+        return Ok(found);
+    }
+    let mut start = None::<Attributes>;
+    loop {
+        let scan = |client: Client| {
+            client
+                .scan()
+                .table_name(&access.options().checkpoints)
+                .consistent_read(true)
+                .filter_expression("#record = :one OR #stream = :held")
+                .expression_attribute_names("#record", ledger::RECORD)
+                .expression_attribute_names("#stream", ledger::STREAM)
+                .expression_attribute_values(":one", s(ledger::MAIN))
+                .expression_attribute_values(":held", s(ledger::RESERVED))
+                .set_exclusive_start_key(start.clone())
+                .send()
+        };
+        let answer = access.send("read the records of all streams", scan).await?;
+        for item in answer.items() {
+            let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
+            let name = text(ledger::STREAM);
+            if name.starts_with('!') {
+                // The filter also finds the marker `UNFINISHED` of a table that is named `stream`.
+                if name == ledger::RESERVED && text(ledger::RECORD) == access.table() {
+                    found.proof = Some(text("By").to_owned());
+                }
+                continue;
+            }
+            let other = Stream::read(item)?;
+            if name != stream.as_str() && other.table == access.table() {
+                found.streams.push((name.to_owned(), other.foreign));
+            }
+        }
+        start = answer.last_evaluated_key;
+        if start.is_none() {
+            return Ok(found);
+        }
+    }
+}

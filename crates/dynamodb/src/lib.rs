@@ -1,0 +1,78 @@
+//! DynamoDB: one table, in Teleport's layout or raw.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings`, `options` | reads the configuration; the options of one table |
+//! | `number`, `body` | one text for each number, one encoding for each item; pure |
+//! | `item`, `audit` | Teleport's item in a body; Teleport's audit event in an item; pure |
+//! | `layout`, `shape` | converts keys; describes a table so that another one like it can be created; pure |
+//! | `fault` | translates every error of the client |
+//! | `connect`, `address`, `rate_limit` | region, credentials, the client; where requests go; their rate limit |
+//! | `describe`, `create` | reads the description of a table; creates missing tables at a destination |
+//! | `read`, `cut`, `store` | reads the present state: pages, single keys, ranges |
+//! | `source`, `stream` | the control side of a source; reads the changes of its table |
+//! | `ledger` | the stream records at a destination; pure |
+//! | `sink`, `claim`, `inspect`, `change` | the control side of a destination: claim, inspect, heartbeat, forget |
+//! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into actions (pure) |
+//! | `check`, `units`, `iam` | finds problems; what writing costs; what a policy must allow (the last two pure) |
+//!
+//! driftless only reads a source. The one exception: with `manage.stream`, it may turn on the table's stream.
+//!
+//! Of driftless, this crate uses only `driftless-core` and `driftless-aws`. Start at [`REGISTRATION`].
+
+mod address;
+mod audit;
+pub mod body;
+mod change;
+pub mod check;
+mod claim;
+pub mod clock;
+mod columns;
+pub mod connect;
+mod convert;
+mod create;
+mod cut;
+pub mod describe;
+mod endpoint;
+pub mod fault;
+pub mod iam;
+mod inspect;
+pub mod item;
+pub mod layout;
+mod ledger;
+pub mod number;
+pub mod options;
+mod rate_limit;
+mod read;
+mod settings;
+pub mod shape;
+pub mod sink;
+pub mod source;
+pub mod store;
+pub mod stream;
+mod txn;
+pub mod units;
+mod writer;
+
+use std::sync::Arc;
+
+pub use connect::Access;
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+pub use options::{Options, Role};
+pub use sink::DynamoSink;
+pub use source::DynamoSource;
+pub use store::DynamoStore;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("dynamodb");
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &[],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::Dynamodb)),
+    raw: Some(|_| Arc::new(convert::Raw::default())),
+    events: Some(|| Ok(Arc::new(audit::AuditTable::new()?))),
+};

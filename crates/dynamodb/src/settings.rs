@@ -1,0 +1,225 @@
+//! Reads the configuration keys of a DynamoDB table: Teleport's own keys, and those that driftless adds.
+//!
+//! If region or credentials are missing here, driftless finds them in the same way as AWS' own programs. No data
+//! crosses a network unencrypted unless `insecure` is set.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::convert::columns::Columns;
+use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Backend, Layout, is_loopback};
+use driftless_core::yaml::Section;
+use serde_json::Value;
+
+use crate::options::Capacity;
+use crate::{BACKEND, Options, Role, endpoint};
+
+/// Teleport's default for `audit_retention_period`.
+const RETENTION: Duration = Duration::from_secs(365 * 86_400);
+
+pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
+    // driftless ignores these keys: they control Teleport's own poller and cache.
+    keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
+    let mut options = Options::new("", Role::Source, &table_name(&keys)?);
+    options.timing = keys.context.timing;
+    (options.layout, options.is_audit) = keys.layout_or_audit()?;
+    if options.is_audit {
+        // Like Teleport, treat 0s as no limit.
+        let period = keys.duration("audit_retention_period")?.unwrap_or(RETENTION);
+        options.retention = (!period.is_zero()).then_some(period);
+    }
+    options.insecure = keys.boolean("insecure")?.unwrap_or(false);
+    let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
+    let (least_read, least_write) = auto_scaling(&keys, &options)?;
+    options.region = some("region")?;
+    options.endpoint = address(&keys, "endpoint", options.insecure)?;
+    options.streams_endpoint = address(&keys, "streams_endpoint", options.insecure)?;
+    options.profile = some("profile")?;
+    options.role_arn = some("role_arn")?;
+    let (access, secret) = (some("access_key")?, some("secret_key")?);
+    options.checkpoints = some("checkpoint_table")?.unwrap_or(options.checkpoints);
+    options.read_limit = keys.number("read_limit", 1, 1_000_000)?.and_then(|units| u32::try_from(units).ok());
+    options.reader_pause = keys.rate("reader_budget", 0.1, 10_000.0)?.unwrap_or(options.reader_pause);
+    options.stream_settle = keys.duration("stream_settle")?.unwrap_or(options.stream_settle);
+    let modes = [("", None), ("pay_per_request", Some(false)), ("provisioned", Some(true))];
+    options.capacity = Capacity {
+        provisioned: keys.choice("billing_mode", &modes)?.flatten(),
+        read: keys.number("read_capacity_units", 1, 1_000_000)?.max(least_read),
+        write: keys.number("write_capacity_units", 1, 1_000_000)?.max(least_write),
+    };
+    options.recoverable = keys.boolean("continuous_backups")?.unwrap_or(false);
+    match (&access, &secret) {
+        (Some(_), None) => return Err(keys.wrong("access_key", "needs `secret_key` beside it")),
+        (None, Some(_)) => return Err(keys.wrong("secret_key", "needs `access_key` beside it")),
+        (Some(_), Some(_)) if options.profile.is_some() => {
+            return Err(keys.wrong("profile", "cannot be combined with `access_key`; remove one of the two"));
+        }
+        _ => options.keys = access.zip(secret),
+    }
+    if !is_name(&options.table) {
+        return Err(keys.wrong("table_name", NAME));
+    }
+    if !is_name(&options.checkpoints) {
+        return Err(keys.wrong("checkpoint_table", NAME));
+    }
+    if options.checkpoints == options.table {
+        return Err(keys.wrong("checkpoint_table", "names the same table as `table_name`; choose another one"));
+    }
+    keys.finish()?;
+    Ok(Arc::new(options))
+}
+
+/// LIMIT: the default number of lanes for a copy between two Teleport tables. Each lane has one transaction in flight,
+/// with about a hundred changes. With 80 ms between the regions, a first copy took a third less time with four lanes
+/// than with one; eight were no faster. Each lane writes its record every two seconds, which costs money.
+const BETWEEN_TABLES: u16 = 4;
+
+impl Settings for Options {
+    fn backend(&self) -> Backend {
+        BACKEND
+    }
+
+    fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    fn is_audit(&self) -> bool {
+        self.is_audit
+    }
+
+    fn audit_retention(&self) -> Option<Duration> {
+        self.retention
+    }
+
+    fn audit_uri(&self) -> Option<String> {
+        let keys = [("region", &self.region), ("endpoint", &self.endpoint)];
+        let query: Vec<_> = keys.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?))).collect();
+        let mark = if query.is_empty() { "" } else { "?" };
+        self.is_audit.then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(super::columns::DynamoColumns::default()))
+    }
+
+    fn equals(&self, other: &dyn Settings) -> bool {
+        settings_of(other) == Some(self)
+    }
+
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        let place = |table: &Self| (table.table.clone(), table.region.clone(), table.endpoint.clone());
+        let who = |table: &Self| (table.profile.clone(), table.role_arn.clone(), table.keys.clone());
+        let other = settings_of::<Self>(other)?;
+        (place(self) == place(other) && who(self) == who(other)).then_some("table")
+    }
+
+    fn traits(&self) -> SourceTraits {
+        let raw = "must be 1 for a raw DynamoDB table, because it cannot be read in the order of its keys";
+        let one_lane = (self.layout == Layout::Raw).then_some(raw);
+        SourceTraits { forgets: true, is_billed: true, one_lane, extent: vec![format!("table {:?}", self.table)] }
+    }
+
+    /// Returns the default number of lanes: several between two Teleport tables, otherwise one. Several lanes are safe
+    /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
+    fn lanes(&self, source: &dyn Settings) -> u16 {
+        let is_between_tables = source.backend() == BACKEND && self.layout == Layout::Teleport;
+        if is_between_tables { BETWEEN_TABLES } else { 1 }
+    }
+
+    fn storage(&self) -> Vec<(&'static str, Value)> {
+        let region = self.region.as_deref().map(|region| ("region", region.into()));
+        [("table_name", self.table.as_str().into())].into_iter().chain(region).collect()
+    }
+
+    fn chart_values(&self) -> Vec<(&'static str, String)> {
+        let region = self.region.clone().map(|region| ("aws.region", region));
+        [("chartMode", "aws".to_owned()), ("aws.backendTable", self.table.clone())].into_iter().chain(region).collect()
+    }
+
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        Ok(endpoint::open(self, pipeline, side))
+    }
+}
+
+const NAME: &str = "must have 3 to 255 letters, digits, `_`, `-` or `.`";
+
+fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
+    (3..=255).contains(&name.len()) && name.chars().all(plain)
+}
+
+fn table_name(keys: &Section<'_>) -> Result<String> {
+    const MEANING: &str = "the name of the table";
+    if !keys.has("table") {
+        return keys.required("table_name", MEANING);
+    }
+    let name = keys.required("table", MEANING)?;
+    if keys.has_value("table_name") {
+        return Err(keys.wrong("table", "means the same as `table_name`; remove one of the two"));
+    }
+    keys.context.note(keys.line_of("table"), "`table` is read as `table_name`, Teleport's name for this key");
+    Ok(name)
+}
+
+fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Option<String>> {
+    const EXPECTED: &str = "must be an address such as https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com";
+    let Some(text) = keys.text(key)?.filter(|text| !text.is_empty()) else { return Ok(None) };
+    let Some((scheme @ ("http" | "https"), rest)) = text.split_once("://") else {
+        return Err(keys.wrong(key, EXPECTED));
+    };
+    let address = rest.strip_suffix('/').unwrap_or(rest);
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
+    if address.is_empty() || !address.chars().all(plain) {
+        return Err(keys.wrong(key, EXPECTED));
+    }
+    if scheme == "http" && !insecure && !is_loopback(address) {
+        let what = "names another machine with `http://`, which sends secrets unencrypted; use `https://`, or set \
+                    `insecure: true`";
+        return Err(keys.wrong(key, what));
+    }
+    Ok(Some(format!("{scheme}://{address}")))
+}
+
+/// Returns the minimum read and write units from the auto scaling settings. If driftless creates the table, the table
+/// starts with these units.
+fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, Option<i64>)> {
+    keys.accept(&[
+        "read_min_capacity",
+        "read_max_capacity",
+        "read_target_value",
+        "write_min_capacity",
+        "write_max_capacity",
+        "write_target_value",
+    ]);
+    if keys.boolean("auto_scaling")? != Some(true) {
+        return Ok((None, None));
+    }
+    if options.layout == Layout::Raw && !options.is_audit {
+        let what = "works only for Teleport's tables, where Teleport sets it; for a raw table, use \
+                    `aws application-autoscaling`";
+        return Err(keys.wrong("auto_scaling", what));
+    }
+    keys.context.note(
+        keys.line_of("auto_scaling"),
+        "`auto_scaling` is left to Teleport, which sets it whenever it opens the table; a table that driftless \
+         creates starts with the minimum capacity",
+    );
+    // Teleport treats 0 as not set.
+    let least = |key| Ok::<_, Error>(keys.number(key, 0, 1_000_000)?.filter(|units| *units > 0));
+    Ok((least("read_min_capacity")?, least("write_min_capacity")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_names_follow_dynamodb_rules() {
+        for (name, good) in [("abc", true), ("a.b-c_D9", true), ("ab", false), ("a/b", false), ("", false)] {
+            assert_eq!(is_name(name), good, "{name}");
+        }
+        assert!(!is_name(&"a".repeat(256)));
+    }
+}

@@ -1,0 +1,185 @@
+//! Implements [`Records`] for a destination, which has one table for the data and one for checkpoints.
+//!
+//! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::ledger`] describes
+//! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
+//! its position.
+//!
+//! driftless creates missing tables. The first claim creates the checkpoint table and a Teleport table. A raw table is
+//! created later, from the source's description. driftless never deletes the checkpoint table, even if it is empty:
+//! another stream might be writing its first record just then. An empty table costs nothing.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
+use driftless_core::error::{Error, Result};
+use driftless_core::ledger::Takeover;
+use driftless_core::model::{Claim, Layout, StreamId, Table};
+use driftless_core::sink::Limits;
+
+use super::connect::Access;
+use super::describe::describe;
+use super::ledger::Own;
+use super::shape::Shape;
+use super::writer::DynamoLane;
+use super::{claim, create, inspect};
+
+/// LIMIT: actions of a transaction, set by DynamoDB.
+pub(super) const ACTIONS: usize = 100;
+/// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
+/// because the lane's own item holds the positions that are not in a slot yet.
+const SLOTS_EACH: usize = 1;
+/// LIMIT: bytes of a commit's changes. DynamoDB allows 4 MB in a transaction, but charges two write units for each KB.
+/// All items of a Teleport cluster are in one partition, which serves 1 000 units a second. DynamoDB would refuse a
+/// commit that needs more units than that, however often it is retried.
+const BYTES: usize = 384 << 10;
+/// LIMIT: a commit may always hold this many changes and bytes, however few write units the table has. The table's
+/// burst capacity covers the missing units.
+const LEAST: (usize, usize) = (8, 16 << 10);
+
+/// Returns the most changes and bytes that a commit may hold, for a table with `units` write units a second.
+fn commit_limits(units: Option<i64>) -> (usize, usize) {
+    // One action writes the lane's own item.
+    let most = (ACTIONS - 1 - SLOTS_EACH, BYTES);
+    let Some(units) = units.and_then(|units| usize::try_from(units).ok()) else { return most };
+    // An item takes two units for each started KB.
+    ((units / 2).clamp(LEAST.0, most.0), (units / 2 * 1024).clamp(LEAST.1, most.1))
+}
+
+/// A sink that is one DynamoDB table.
+pub type DynamoSink = ConditionalSink<Tables>;
+
+/// The two tables of a destination: one for the data, and one for checkpoints.
+pub struct Tables {
+    access: Access,
+    /// The service's id of the data table. Empty if the table does not exist yet.
+    id: Mutex<String>,
+    /// The stream that was claimed through this sink.
+    stream: OnceLock<StreamId>,
+}
+
+impl From<&Access> for Tables {
+    fn from(access: &Access) -> Self {
+        Self { access: access.clone(), id: Mutex::default(), stream: OnceLock::new() }
+    }
+}
+
+impl Tables {
+    fn is_raw(&self) -> bool {
+        self.access.options().layout == Layout::Raw
+    }
+
+    fn id(&self) -> std::sync::MutexGuard<'_, String> {
+        self.id.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the id of the data table. It is empty if the table does not exist.
+    ///
+    /// # Errors
+    /// Config if the table should have Teleport's layout and does not.
+    async fn find(&self) -> Result<String> {
+        let Some(found) = describe(&self.access, self.access.table()).await? else { return Ok(String::new()) };
+        if !self.is_raw() {
+            super::store::refuse_unless_teleport(self.access.table(), &found)?;
+        }
+        Ok(found.id)
+    }
+
+    /// Fails if a new table has too few write units for full-size commits. The session chose its commit size before the
+    /// table existed. This error starts a new session, which chooses a size that fits the table. `known` is the write
+    /// capacity that was known before the table was created; if it is set, the check always passes.
+    fn refuse_if_smaller(&self, known: Option<i64>) -> Result<()> {
+        let units = self.access.write_units().filter(|_| known.is_none());
+        match units.filter(|units| commit_limits(Some(*units)) != commit_limits(None)) {
+            None => Ok(()),
+            Some(units) => Err(Error::transient(format!(
+                "cannot write full-size commits: table {} allows only {units} write units a second; the copy starts \
+                 again with smaller commits",
+                self.access.table()
+            ))),
+        }
+    }
+}
+
+impl Records for Tables {
+    type Own = Own;
+    type Proof = Option<String>;
+    type Lane = DynamoLane;
+
+    fn target(&self) -> Target<'_> {
+        let options = self.access.options();
+        let (name, layout, stream) = (&options.table, options.layout, &options.stream);
+        Target { name, noun: "table", key: "table_name", layout, stream }
+    }
+
+    fn limits(&self) -> Limits {
+        let (changes, bytes) = commit_limits(self.access.write_units());
+        Limits { changes, bytes, stage: false, in_flight: 1 }
+    }
+
+    /// A missing table in Teleport's layout is created here. A missing raw table is created later, once the source has
+    /// described it.
+    async fn open(&self, create: bool) -> Result<()> {
+        if create {
+            create::checkpoint_table(&self.access).await?;
+        }
+        let mut id = self.find().await?;
+        if create && !self.is_raw() {
+            id = create::data_table(&self.access, &Shape::teleport(None)).await?;
+        }
+        *self.id() = id;
+        Ok(())
+    }
+
+    async fn read(&self, stream: &StreamId) -> Result<Option<StoredStream<Own>>> {
+        inspect::read(&self.access, stream).await
+    }
+
+    async fn neighbours(&self, stream: &StreamId) -> Result<Neighbours<Option<String>>> {
+        inspect::neighbours(&self.access, stream).await
+    }
+
+    fn is_replaced(&self, own: &Own) -> bool {
+        own.is_other_table(&self.id())
+    }
+
+    async fn claim(
+        self: &Arc<Self>,
+        claim: &Claim,
+        takeover: Takeover,
+        stored: Option<StoredStream<Own>>,
+        holder: Option<Option<String>>,
+    ) -> Result<Option<Claimed<DynamoLane>>> {
+        self.stream.get_or_init(|| claim.stream.clone());
+        let id = self.id().clone();
+        claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
+    }
+
+    async fn heartbeat(&self, stream: &StreamId, lane: u16, stored: &StoredStream<Own>) -> Result<()> {
+        claim::heartbeat(&self.access, stream, lane, stored).await
+    }
+
+    async fn forget(&self, stream: &StreamId, stored: &StoredStream<Own>) -> Result<bool> {
+        claim::forget(&self.access, stream, stored).await
+    }
+
+    async fn create_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
+        if !self.is_raw() {
+            return Ok(());
+        }
+        let known = self.access.write_units();
+        for table in tables {
+            let id = create::data_table(&self.access, &Shape::decode(&table.shape)?).await?;
+            if let Some(stream) = self.stream.get() {
+                claim::note_table(&self.access, stream, &id).await?;
+            }
+        }
+        self.refuse_if_smaller(known)
+    }
+
+    async fn check_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
+        for table in tables.iter().filter(|_| self.is_raw()) {
+            create::find_data_table(&self.access, &Shape::decode(&table.shape)?).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,67 @@
+//! Implements [`Source`] for a table: finds the head, pins the start of a new pipeline, and opens the table's stream.
+
+use std::sync::Arc;
+
+use driftless_core::model::Checkpoint;
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+
+use super::connect::Access;
+use super::describe;
+use super::stream::{self, Shared, Streams};
+
+/// A source that is one DynamoDB table.
+pub struct DynamoSource {
+    streams: Streams,
+    shared: Arc<Shared>,
+}
+
+impl DynamoSource {
+    /// Creates the source. Connects to nothing yet.
+    pub fn new(access: &Access) -> Self {
+        Self { streams: Streams::new(access), shared: Arc::default() }
+    }
+
+    fn begin(&self, again: bool) -> Fut<'_, Checkpoint> {
+        Box::pin(async move {
+            let pin = Box::pin(stream::pin(&self.streams, again)).await?;
+            self.shared.expect();
+            Ok(pin)
+        })
+    }
+}
+
+impl Source for DynamoSource {
+    driftless_core::without!(kept, keep, is_near_limit);
+
+    /// DynamoDB does not report where an open shard ends. So this method waits until the running tail has caught up,
+    /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the stream.
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async {
+            if let Some(head) = self.shared.head().await? {
+                return Ok(head);
+            }
+            describe::present(self.streams.access()).await?;
+            Ok(Checkpoint::default())
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        self.begin(false)
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        self.begin(true)
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let tail = Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
+            Ok(Box::new(tail) as Box<dyn Tail>)
+        })
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.shared.problem()
+    }
+}

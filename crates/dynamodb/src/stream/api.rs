@@ -1,0 +1,289 @@
+//! Calls the service to read a table's stream, and decides what each error means for the reader.
+//!
+//! AWS allows ten DescribeStream calls a second for a whole account, so this module spaces out its calls. It retries
+//! transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`] decides when to
+//! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
+
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescription, StreamStatus};
+use driftless_core::backoff::Backoff;
+use driftless_core::error::{Error, Fault, Result};
+use tokio::time::{Instant, sleep_until};
+
+use super::lenient;
+use super::lineage::Listed;
+use super::offset::Offset;
+use crate::clock::{Clock, local_time};
+use crate::connect::{Access, is_transient};
+use crate::fault::{ApiError, Cause, cause};
+
+/// LIMIT: the shortest time between two calls of DescribeStream. That leaves half of the ten calls a second to the
+/// account's other programs.
+const APART: Duration = Duration::from_millis(200);
+/// LIMIT: attempts for each call that only reads. Together they take some five seconds.
+const TRIES: u32 = 8;
+/// The first and the longest pause between two attempts.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
+/// LIMIT: pages of one listing. Each has up to a hundred shards.
+const PAGES: usize = 1_000;
+/// LIMIT: records of a page, set by the service.
+const RECORDS: i32 = 1000;
+
+/// Calls the service for the stream of one table. Cheap to clone.
+#[derive(Clone)]
+pub struct Streams {
+    access: Access,
+    /// When DescribeStream may be called again.
+    next: Arc<Mutex<Instant>>,
+}
+
+/// All shards of a stream, as the service listed them.
+#[derive(Clone, Debug)]
+pub struct Listing {
+    pub shards: Vec<Listed>,
+    /// When the listing began.
+    pub asked: Instant,
+    /// The service's time when it began to answer, in seconds since the Unix epoch.
+    pub second: i64,
+    /// Whether the stream records changes. False while DynamoDB is still turning it on.
+    pub is_on: bool,
+}
+
+/// A page of a shard's records.
+#[derive(Debug)]
+pub struct Page {
+    /// The records, in order.
+    pub records: Vec<Record>,
+    /// The iterator of the next page; `None` if the shard has ended.
+    pub next: Option<String>,
+    /// The service's time when it answered, in seconds since the Unix epoch.
+    pub second: Option<i64>,
+}
+
+/// Why a request for a page or for an iterator failed.
+#[derive(Debug)]
+pub enum ReadError {
+    /// The iterator is too old. Request another one at the last position.
+    Expired,
+    /// The service no longer has the records after the position.
+    Lost(Error),
+    /// The service throttles the request.
+    Throttled,
+    /// Any other error after which a retry may succeed.
+    Transient(Error),
+    /// An error that a retry does not fix.
+    Permanent(Error),
+}
+
+impl Streams {
+    /// Creates a client for the stream of a table. Sends no request.
+    pub fn new(access: &Access) -> Self {
+        Self { access: access.clone(), next: Arc::new(Mutex::new(Instant::now())) }
+    }
+
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// Lists all shards of the stream with the ARN `stream`.
+    ///
+    /// # Errors
+    /// PositionLost if the stream does not exist.
+    pub async fn list(&self, stream: &str) -> Result<Listing> {
+        let (mut shards, mut after, mut second) = (Vec::new(), None::<String>, None);
+        let asked = Instant::now();
+        for _ in 0..PAGES {
+            let (page, at) = self.describe(stream, after.take()).await?;
+            second = second.or(at);
+            let is_on = page.stream_status == Some(StreamStatus::Enabled);
+            for shard in page.shards.unwrap_or_default() {
+                let Some(id) = shard.shard_id else { continue };
+                let closed = shard.sequence_number_range.is_some_and(|range| range.ending_sequence_number.is_some());
+                let parent = shard.parent_shard_id.filter(|parent| !parent.is_empty());
+                shards.push(Listed { id, parent, closed });
+            }
+            after = page.last_evaluated_shard_id;
+            if after.is_none() {
+                let second = second.unwrap_or_else(local_time);
+                return Ok(Listing { shards, asked, second, is_on });
+            }
+        }
+        Err(Error::transient("cannot list the shards of the table's stream: DynamoDB keeps sending more pages"))
+    }
+
+    async fn describe(&self, stream: &str, after: Option<String>) -> Result<(StreamDescription, Option<i64>)> {
+        const ATTEMPT: &str = "list the shards of the table's stream";
+        let client = self.access.streams().await?;
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        let mut left = TRIES;
+        loop {
+            self.wait_for_turn().await;
+            let (clock, asked) = (Clock::default(), Instant::now());
+            let request = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
+            let answer = request.customize().interceptor(clock.clone()).send().await;
+            let answer = answer.map_err(|error| self.translate(ATTEMPT, &error));
+            let should_give_up = self.access.should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
+            left -= 1;
+            match answer {
+                Ok(answer) => {
+                    let empty = || Error::corrupt(format!("cannot {ATTEMPT}: the answer is empty"));
+                    return Ok((answer.stream_description.ok_or_else(empty)?, clock.second()));
+                }
+                Err(ReadError::Throttled | ReadError::Transient(_)) if left > 0 && !should_give_up => {
+                    backoff.wait().await;
+                }
+                Err(failure) => return Err(failure.error(ATTEMPT)),
+            }
+        }
+    }
+
+    /// Waits until DescribeStream may be called again.
+    async fn wait_for_turn(&self) {
+        let at = {
+            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let at = (*next).max(Instant::now());
+            *next = at + APART;
+            at
+        };
+        sleep_until(at).await;
+    }
+
+    /// Returns an iterator that starts after `offset`, and retries transient errors. If `offset` has a sequence number,
+    /// success proves that DynamoDB still has all later records.
+    ///
+    /// # Errors
+    /// PositionLost if the records after the position are gone.
+    pub async fn prove(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String> {
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        for left in (0..TRIES).rev() {
+            match self.iterator(stream, shard, offset).await {
+                Ok(iterator) => return Ok(iterator),
+                Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired) if left > 0 => {
+                    backoff.wait().await;
+                }
+                Err(failure) => return Err(failure.error("start to read a shard")),
+            }
+        }
+        Err(Error::bug("cannot start to read a shard: no attempt was made"))
+    }
+
+    /// Returns an iterator after `offset`. Does not retry.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn iterator(&self, stream: &str, shard: &str, offset: &Offset) -> Result<String, ReadError> {
+        let attempt = || format!("start to read shard {shard}");
+        let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
+        let client = self.access.streams().await.map_err(ReadError::of)?;
+        let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
+        let number = offset.number();
+        let asked = match &number {
+            Some(number) => asked.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).sequence_number(number),
+            None => asked.shard_iterator_type(ShardIteratorType::TrimHorizon),
+        };
+        let answer = match asked.send().await {
+            Ok(answer) => answer,
+            // The shard does not have this sequence number, so the checkpoint belongs to another stream.
+            Err(error) if cause(&error) == Cause::InvalidRequest && number.is_some() => {
+                return Err(ReadError::Lost(lost(&attempt(), "the shard does not have the checkpoint's record")));
+            }
+            // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
+            Err(error) if cause(&error) == Cause::Missing && offset.is_begin() => {
+                return Err(transient("the shard is listed, but not readable yet"));
+            }
+            Err(error) => return Err(self.translate(&attempt(), &error)),
+        };
+        answer.shard_iterator.ok_or_else(|| transient("DynamoDB sent no iterator"))
+    }
+
+    /// Reads the page at `iterator`, with at most [`RECORDS`] records.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn page(&self, shard: &str, iterator: &str) -> Result<Page, ReadError> {
+        let client = self.access.streams().await.map_err(ReadError::of)?;
+        let clock = Clock::default();
+        let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
+        let answer = asked.customize().interceptor(clock.clone()).send().await;
+        let answer = answer.or_else(|error| {
+            let body =
+                error.raw_response().filter(|answer| answer.status().is_success()).and_then(|raw| raw.body().bytes());
+            body.and_then(lenient::page).ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
+        })?;
+        Ok(Page {
+            records: answer.records.unwrap_or_default(),
+            next: answer.next_shard_iterator.filter(|next| !next.is_empty()),
+            second: clock.second(),
+        })
+    }
+
+    /// Decides what an error means for the reader of a stream.
+    fn translate<E: ApiError, R: Debug + 'static>(&self, attempt: &str, error: &SdkError<E, R>) -> ReadError {
+        let attempt = &self.access.at_stream(attempt);
+        match (error.code().unwrap_or_default(), cause(error)) {
+            ("ExpiredIteratorException", _) => ReadError::Expired,
+            ("TrimmedDataAccessException", _) => {
+                ReadError::Lost(lost(attempt, "the next records are older than a day, so DynamoDB has deleted them"))
+            }
+            (_, Cause::Missing) => ReadError::Lost(lost(attempt, "the stream or the shard no longer exists")),
+            (_, Cause::Throttled | Cause::Limit) => ReadError::Throttled,
+            (_, Cause::Unsupported) => ReadError::Permanent(Error::config(format!(
+                "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
+            ))),
+            (_, cause) if is_transient(cause) => ReadError::Transient(self.access.translate(attempt, error)),
+            _ => ReadError::Permanent(self.access.translate(attempt, error)),
+        }
+    }
+}
+
+impl ReadError {
+    fn of(error: Error) -> Self {
+        if error.fault().is_transient() { Self::Transient(error) } else { Self::Permanent(error) }
+    }
+
+    /// Converts the failure to an error, for a caller that gives up.
+    pub fn error(self, attempt: &str) -> Error {
+        match self {
+            Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
+            Self::Throttled => Error::new(
+                Fault::Throttled(Duration::from_secs(1)),
+                format!("cannot {attempt}: too many programs read the stream; a shard allows two readers"),
+            ),
+            Self::Expired => Error::transient(format!("cannot {attempt}: the iterator has expired")),
+        }
+    }
+}
+
+/// Returns a PositionLost error: the stream no longer has the records after a position.
+pub fn lost(attempt: &str, why: &str) -> Error {
+    Error::position_lost(format!("cannot {attempt}: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_sdk_dynamodb::error::ErrorMetadata;
+    use aws_sdk_dynamodbstreams::operation::get_shard_iterator::GetShardIteratorError;
+
+    use super::*;
+    use crate::{Options, Role};
+
+    #[test]
+    fn endpoint_without_streams_is_a_config_error() {
+        let said = ErrorMetadata::builder().code("UnknownOperationException").build();
+        let error = SdkError::service_error(GetShardIteratorError::generic(said), ());
+        assert_ne!(
+            cause(&error),
+            Cause::InvalidRequest,
+            "it must not be `InvalidRequest`, which means a lost position"
+        );
+        let streams = Streams::new(&Access::new(&Options::new("stream", Role::Source, "table")));
+        let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
+            panic!("the error must be `Permanent`, because a retry does not help")
+        };
+        assert!(error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"), "{error}");
+    }
+}

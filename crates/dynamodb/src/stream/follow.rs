@@ -1,0 +1,462 @@
+//! Reads all shards of a stream, in one task.
+//!
+//! The task is a single loop, so it sends everything in a well-defined order. It requests pages of different shards at
+//! the same time, and passes them to the tail one after the other. When a shard ends, its *children* continue it. The
+//! task first *announces* the children: it sends their first positions. Only then does it send the shard's end. The
+//! task lists the shards when the stream is opened and when a shard ends. A new shard may appear late, so the task
+//! repeats each such listing a few times.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint, Position};
+use driftless_core::pool::Pool;
+use driftless_core::telemetry::{self, names};
+use futures_util::future::BoxFuture;
+use metrics::gauge;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep_until};
+
+use super::api::{Listing, Page, ReadError, Streams, lost};
+use super::fill::Filler;
+use super::head::{EmptyPages, PageTimes, PendingHead};
+use super::lineage::Lineage;
+use super::offset::{self, Offset};
+use super::open::{Opened, STALE, refuse_if_trimmed, stream_arn};
+use super::pages::{Answer, Pages};
+use super::schedule::{PageSize, Schedule};
+use super::shared::{HeadRequest, Shared};
+
+/// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
+const PLENTY: usize = 100;
+/// About how long it takes to send a page to the tail. If the shard's next page is due within this time, the task
+/// requests the next page first, and then sends the current one.
+const SOON: Duration = Duration::from_millis(5);
+/// LIMIT: how often in a row a shard may fail to answer before the stream ends with an error.
+const FAILURES: u32 = 8;
+/// How long the service may throttle a shard before driftless reports it to the operator.
+const REPORT_THROTTLING: Duration = Duration::from_secs(30);
+/// The first and the longest pause between listings, while the task waits for the children of an ended shard to appear.
+const LISTING_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// How many times the task lists the shards again after a shard has ended, or after the stream was opened. A listing
+/// may show one child long before the other.
+const RELISTINGS: u32 = 3;
+/// The pause before the shards are listed again (see [`RELISTINGS`]), as a multiple of `stream_settle`. The pause
+/// doubles with each listing.
+const RELIST_AFTER: u32 = 10;
+/// The creation times of a shard's records may be out of order by this many seconds.
+const MAX_SKEW: i64 = 60;
+/// LIMIT: how long a shard must be missing from listings before the lanes may forget its end. A multiple of
+/// `stream_settle`: about half an hour by default.
+const FORGET_AFTER: i64 = 1000;
+/// Seconds between two position updates for a shard that has had no record yet.
+const IDLE_UPDATE: i64 = 600;
+
+/// A shard that is being read.
+struct Reader {
+    offset: Offset,
+    iterator: Option<String>,
+    schedule: Schedule,
+    is_asked: bool,
+    failures: u32,
+    /// When DynamoDB began to throttle this shard; `None` if it does not throttle it.
+    throttled: Option<Instant>,
+    /// Counts the empty pages since the shard's last record.
+    empty_pages: EmptyPages,
+    /// Everything that was written to the shard before this second has been read.
+    seen: i64,
+}
+
+/// A shard whose records were all sent. Its end was not sent yet.
+struct Drained {
+    at: Instant,
+    offset: Offset,
+    seen: i64,
+    /// When driftless requested the first listing that showed a child of this shard.
+    child_listed: Option<Instant>,
+    listings: u32,
+}
+
+type ListingFuture = BoxFuture<'static, Result<(Listing, bool)>>;
+
+pub(super) struct Follower {
+    streams: Streams,
+    shared: Arc<Shared>,
+    filler: Filler,
+    lineage: Lineage,
+    readers: BTreeMap<String, Reader>,
+    drained: BTreeMap<String, Drained>,
+    pages: Pages,
+    next_listing: Option<ListingFuture>,
+    list_at: Option<Instant>,
+    /// How many repeated listings were scheduled since a shard last ended; at most [`RELISTINGS`].
+    relistings: u32,
+    /// When listings first showed a gap; `None` if the last listing shows none.
+    gap_since: Option<Instant>,
+    head_requests: mpsc::UnboundedReceiver<HeadRequest>,
+    pending_heads: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
+    iterators: BTreeMap<String, String>,
+    settle: Duration,
+}
+
+impl Follower {
+    pub(super) fn new(
+        streams: &Streams,
+        shared: &Arc<Shared>,
+        pool: &Pool,
+        opened: Opened,
+        head_requests: mpsc::UnboundedReceiver<HeadRequest>,
+        out: mpsc::Sender<Result<Batch>>,
+    ) -> Self {
+        let Opened { arn, keys, table, lineage, iterators } = opened;
+        let settle = streams.access().options().stream_settle;
+        Self {
+            pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
+            filler: Filler { pool: pool.clone(), out, arn, keys, table },
+            streams: streams.clone(),
+            shared: Arc::clone(shared),
+            lineage,
+            readers: BTreeMap::new(),
+            drained: BTreeMap::new(),
+            next_listing: None,
+            list_at: Some(Instant::now() + settle * RELIST_AFTER),
+            relistings: 1,
+            gap_since: None,
+            head_requests,
+            pending_heads: Vec::new(),
+            iterators,
+            settle,
+        }
+    }
+
+    /// Reads until an error occurs or the tail is gone. Sends the error to the tail.
+    pub(super) async fn run(mut self) {
+        let Err(error) = self.follow().await;
+        if error.fault() != Fault::Stopped {
+            drop(self.filler.out.send(Err(error)).await);
+        }
+    }
+
+    async fn follow(&mut self) -> Result<Infallible> {
+        // The task may send a shard's end only after it has announced all of the shard's children. The shards in
+        // `end_pending` may have more children. So they wait for a listing, like shards that were just read to their
+        // end.
+        for shard in self.lineage.end_pending() {
+            let Some(offset) = self.lineage.offset(&shard).cloned() else { continue };
+            self.lineage.drained(&shard);
+            let (at, seen) = (Instant::now(), offset.seen());
+            self.drained.insert(shard, Drained { at, offset, seen, child_listed: None, listings: 0 });
+            self.list_at = Some(at);
+        }
+        loop {
+            self.begin_shards().await?;
+            self.answer_heads();
+            self.ask_pages();
+            self.list_if_due();
+            let due = self.due();
+            tokio::select! {
+                biased;
+                asked = self.head_requests.recv() => {
+                    // The channel is closed when the tail is gone. Then this task ends, too.
+                    let asked = asked.ok_or_else(Error::stopped)?;
+                    self.pending_heads.push((PendingHead::new(asked.at, self.settle), asked.answer));
+                }
+                // This branch comes before the pages, because a busy stream may always have another page ready.
+                listed = wait(&mut self.next_listing) => {
+                    self.next_listing = None;
+                    let (listing, is_on) = listed?;
+                    self.listed(listing, is_on).await?;
+                }
+                Some(answer) = self.pages.next() => self.answered(answer?).await?,
+                () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    /// Sends the first position of each late shard (see [`Lineage::late`]). Then begins to read the shards that are
+    /// ready.
+    async fn begin_shards(&mut self) -> Result<()> {
+        for (shard, offset) in self.lineage.late() {
+            self.announce(&shard, offset).await?;
+        }
+        let ready: Vec<(String, Offset)> = self
+            .lineage
+            .ready()
+            .filter(|(id, _)| !self.readers.contains_key(*id))
+            .map(|(id, offset)| (id.to_owned(), offset.clone()))
+            .collect();
+        let options = self.streams.access().options();
+        let (least, quiet) = (options.reader_pause, options.timing.periods.quiet_shard);
+        for (id, offset) in ready {
+            let (iterator, seen) = (self.iterators.remove(&id), offset.seen());
+            // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
+            // shard has no records from before `seen`.
+            let empty_pages = if iterator.is_some() { EmptyPages::after(&offset) } else { EmptyPages::since(seen) };
+            let schedule = Schedule::new(Instant::now(), least, quiet);
+            let (is_asked, failures, throttled) = (false, 0, None);
+            self.readers
+                .insert(id, Reader { offset, iterator, schedule, is_asked, failures, throttled, empty_pages, seen });
+            self.report_readers();
+        }
+        Ok(())
+    }
+
+    async fn announce(&mut self, shard: &str, offset: Offset) -> Result<()> {
+        self.filler.mark(shard, Position::Start, offset.position()).await?;
+        self.lineage.announce(shard, offset);
+        Ok(())
+    }
+
+    fn report_readers(&self) {
+        let stream = self.streams.access().options().stream.clone();
+        gauge!(names::SHARDS_READ, "stream" => stream).set(self.readers.len() as f64);
+    }
+
+    /// Requests the pages that are due, the most overdue first.
+    fn ask_pages(&mut self) {
+        let now = Instant::now();
+        let mut due: Vec<(Instant, String)> = self
+            .readers
+            .iter()
+            .filter(|(_, reader)| !reader.is_asked)
+            .map(|(id, reader)| (self.page_due(id, reader), id.clone()))
+            .filter(|(due, _)| *due <= now)
+            .collect();
+        due.sort_unstable();
+        for (_, id) in due.into_iter().take(self.pages.room()) {
+            let Some(reader) = self.readers.get_mut(&id) else { continue };
+            reader.is_asked = true;
+            self.pages.ask(id, now, reader.offset.clone(), reader.iterator.take());
+        }
+    }
+
+    /// Returns when a shard's next page is due. The page may be due sooner if a request for the head waits for this
+    /// shard.
+    fn page_due(&self, shard: &str, reader: &Reader) -> Instant {
+        let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
+        let since = waits.map(PendingHead::from).min();
+        since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since))
+    }
+
+    /// Returns when the task has to act next.
+    fn due(&self) -> Instant {
+        let room = self.pages.room() > 0;
+        let pages = self.readers.iter().filter(|(_, reader)| room && !reader.is_asked);
+        let pages = pages.map(|(id, reader)| self.page_due(id, reader));
+        let look = self.list_at.filter(|_| self.next_listing.is_none());
+        let far = Instant::now() + Duration::from_secs(60);
+        pages.chain(look).chain([far]).min().unwrap_or(far)
+    }
+
+    async fn answered(&mut self, answer: Answer) -> Result<()> {
+        let Answer { shard, asked, iterator, page } = answer;
+        let now = Instant::now();
+        let Some(reader) = self.readers.get_mut(&shard) else { return Ok(()) };
+        reader.is_asked = false;
+        let page = match page {
+            Ok(page) => page,
+            Err(ReadError::Expired) => {
+                tracing::debug!(shard, "an iterator has expired; driftless requests a new one");
+                reader.failures += 1;
+                if reader.failures >= FAILURES {
+                    let what = format!("{FAILURES} iterators in a row expired before they were used");
+                    return Err(Error::transient(what).during(format!("follow shard {shard}")));
+                }
+                reader.empty_pages = EmptyPages::after(&reader.offset);
+                reader.schedule.renewed(now);
+                return Ok(());
+            }
+            Err(ReadError::Throttled) => {
+                telemetry::stream_refused(&self.streams.access().options().stream);
+                let since = *reader.throttled.get_or_insert(now);
+                if now >= since + REPORT_THROTTLING {
+                    self.shared.set_problem(Some(format!(
+                        "other programs read shard {shard} of the source's stream, and DynamoDB allows only two \
+                         readers: it has refused all requests of driftless for {} seconds",
+                        (now - since).as_secs()
+                    )));
+                }
+                reader.iterator = iterator;
+                reader.schedule.throttled(now);
+                return Ok(());
+            }
+            Err(ReadError::Transient(error)) => {
+                reader.failures += 1;
+                if reader.failures >= FAILURES {
+                    return Err(error);
+                }
+                reader.iterator = iterator;
+                reader.schedule.failed(now, reader.failures);
+                return Ok(());
+            }
+            Err(ReadError::Lost(error) | ReadError::Permanent(error)) => return Err(error),
+        };
+        reader.failures = 0;
+        if reader.throttled.take().is_some_and(|since| now >= since + REPORT_THROTTLING) {
+            self.shared.set_problem(None);
+        }
+        if let Some(second) = page.second {
+            let kept = refuse_if_trimmed(&reader.offset, second);
+            kept.map_err(|error| error.during(format!("follow shard {shard}")))?;
+        }
+        self.send_page(&shard, (asked, now), page).await
+    }
+
+    /// Sends the records of a page to the tail, and updates the state of its shard. `asked` is when the page was
+    /// requested, and `now` when it arrived.
+    async fn send_page(&mut self, shard: &str, (asked, now): (Instant, Instant), page: Page) -> Result<()> {
+        let Some(reader) = self.readers.get_mut(shard) else { return Ok(()) };
+        let count = page.records.len();
+        let quiet = if count == 0 { reader.empty_pages.page(asked, page.second) } else { None };
+        let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
+        reader.iterator = page.next;
+        let size = match count {
+            0 if reader.empty_pages.is_enough(page.second) => PageSize::Nothing,
+            0 | PLENTY.. => PageSize::Plenty,
+            _ => PageSize::Some,
+        };
+        reader.schedule.answered(now, size);
+        // This page takes memory until it is sent, and so does the next one. So request the next one now only if there
+        // is room for two.
+        if count >= PLENTY && !is_last && reader.schedule.due() <= now + SOON && self.pages.room() > 1 {
+            reader.is_asked = true;
+            self.pages.ask(shard.to_owned(), reader.schedule.due(), reader.offset.clone(), reader.iterator.take());
+            // Tokio queues a new task on the thread that spawned it. Without `yield_now`, the request would wait until
+            // this page is sent.
+            yield_now().await;
+        }
+        reader.offset = self.filler.records(shard, &reader.offset, page.records).await?;
+        let newest = (count > 0).then(|| reader.offset.seen());
+        reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPages::since);
+        reader.seen = reader.seen.max(newest.map_or(0, |newest| newest - MAX_SKEW));
+        if let (Some(second), Some(_)) = (page.second, quiet) {
+            let settle = i64::try_from(self.settle.as_secs()).unwrap_or(MAX_SKEW);
+            reader.seen = reader.seen.max(second - settle - MAX_SKEW);
+        }
+        if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
+            let fresh = Offset::begin(reader.seen);
+            self.filler.mark(shard, reader.offset.position(), fresh.position()).await?;
+            reader.offset = fresh;
+        }
+        self.lineage.moved(shard, &reader.offset);
+        let times = PageTimes { asked, second: page.second, newest, quiet };
+        for (pending, _) in &mut self.pending_heads {
+            pending.page(shard, &times);
+        }
+        if is_last {
+            let (offset, seen) = (reader.offset.clone(), reader.seen);
+            tracing::debug!(shard, "a shard was read to its end; looking for its children");
+            self.lineage.drained(shard);
+            self.readers.remove(shard);
+            self.drained.insert(shard.to_owned(), Drained { at: now, offset, seen, child_listed: None, listings: 0 });
+            self.list_at = Some(now);
+            self.report_readers();
+        }
+        Ok(())
+    }
+
+    /// Requests a listing of the shards if one is due.
+    fn list_if_due(&mut self) {
+        if self.next_listing.is_some() || self.list_at.is_none_or(|at| at > Instant::now()) {
+            return;
+        }
+        self.list_at = None;
+        let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
+        // If a shard still has no children, the stream may have been turned off. So look at the table, too.
+        let is_odd = self.drained.values().any(|drained| drained.child_listed.is_none() && drained.listings >= 2);
+        self.next_listing = Some(Box::pin(async move {
+            let is_on = !is_odd || stream_arn(streams.access(), true).await? == arn;
+            Ok((streams.list(&arn).await?, is_on))
+        }));
+    }
+
+    /// Processes a listing of the shards. When a listing first shows a child of a fully read shard, more children may
+    /// still appear. So the task sends that shard's end only after another listing, at least `stream_settle` later.
+    async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
+        let (asked, now) = (listing.asked, Instant::now());
+        let attempt = format!("follow table {}", self.streams.access().table());
+        let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(FORGET_AFTER) / 1000;
+        let gap = self.lineage.listed(&listing.shards, listing.second).err().map(|gap| gap.0);
+        self.lineage.forget_old_ends(listing.second, long);
+        match (gap, self.gap_since) {
+            (None, _) => self.gap_since = None,
+            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => return Err(lost(&attempt, &gap)),
+            (Some(_), Some(_)) => {}
+            (Some(_), None) => self.gap_since = Some(asked),
+        }
+        let mut again = self.gap_since.map(|_| now + self.settle);
+        for shard in self.drained.keys().cloned().collect::<Vec<_>>() {
+            let children = self.lineage.children(&shard);
+            let Some(drained) = self.drained.get_mut(&shard) else { continue };
+            let due = match (children.is_empty(), drained.child_listed) {
+                (true, _) if drained.listings > 2 && !is_on => {
+                    return Err(lost(&attempt, "the stream was turned off, or the table was deleted"));
+                }
+                (true, _) => {
+                    drained.listings += 1;
+                    now + (LISTING_PAUSES.0 * drained.listings).min(LISTING_PAUSES.1)
+                }
+                (false, Some(first)) if asked >= first + self.settle => {
+                    self.finish(&shard, children).await?;
+                    continue;
+                }
+                (false, Some(first)) => first + self.settle,
+                (false, None) if asked >= drained.at => {
+                    drained.child_listed = Some(asked);
+                    asked + self.settle
+                }
+                (false, None) => now,
+            };
+            again = Some(again.map_or(due, |again| again.min(due)));
+        }
+        if again.is_none() && self.relistings < RELISTINGS {
+            again = Some(now + self.settle * (RELIST_AFTER << self.relistings));
+            self.relistings += 1;
+        }
+        self.list_at = self.list_at.into_iter().chain(again).min();
+        Ok(())
+    }
+
+    /// Sends the first positions of a shard's children, and then the shard's end.
+    async fn finish(&mut self, shard: &str, children: Vec<String>) -> Result<()> {
+        let Some(drained) = self.drained.remove(shard) else { return Ok(()) };
+        self.relistings = 0;
+        let is_new = |child: &String| self.lineage.is_found(child);
+        for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
+            self.announce(&child, Offset::begin(drained.seen)).await?;
+            for (pending, _) in &mut self.pending_heads {
+                pending.follows(&child, shard);
+            }
+        }
+        self.filler.mark(shard, drained.offset.position(), Position::End).await?;
+        self.lineage.end(shard, drained.seen);
+        tracing::debug!(shard, "a shard has ended");
+        Ok(())
+    }
+
+    /// Answers each request for the head once the reader has read all records that existed at the time of the request.
+    fn answer_heads(&mut self) {
+        self.pending_heads.retain(|(_, answer)| !answer.is_closed());
+        let shards: Vec<&str> = self.lineage.open_shards().map(|(id, _)| id).collect();
+        let is_ready = |pending: &PendingHead| shards.iter().all(|shard| pending.has_passed(shard));
+        for (_, answer) in self.pending_heads.extract_if(.., |(pending, _)| is_ready(pending)) {
+            let open = self.lineage.open_shards().map(|(id, at)| (id, at.position()));
+            let all = self.lineage.ended().map(|id| (id, Position::End)).chain(open);
+            let head = all.map(|(id, at)| (offset::partition(&self.filler.arn, id), at)).collect();
+            // The caller may be gone.
+            drop(answer.send(head));
+        }
+    }
+}
+
+/// Waits for a future, or forever if there is none.
+async fn wait<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

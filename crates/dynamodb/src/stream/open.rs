@@ -1,0 +1,262 @@
+//! Proves that a stream can continue from a checkpoint, and finds where a new stream begins.
+//!
+//! Every shard that was not read to its end must still exist, with all records after its position. To prove that, this
+//! module requests an iterator after the last record that was read. The service gives none if it has deleted later
+//! records. If no record of a shard was read yet, an iterator proves nothing. For such a shard, the time in its
+//! position must be less than a day ago.
+//!
+//! New shards appear in listings late. So if a shard seems to be missing, this module repeats the listing, within the
+//! limit [`STALE`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_sdk_dynamodb::Client;
+use aws_sdk_dynamodb::types::{StreamSpecification, StreamViewType};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Layout, Position, Table};
+use driftless_core::store::Store as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::sleep;
+
+use super::api::{Streams, lost};
+use super::lineage::{Lineage, Progress, leaves};
+use super::offset::{self, Offset};
+use crate::connect::Access;
+use crate::describe::{Described, present};
+use crate::layout::Keys;
+use crate::options::Options;
+use crate::store::DynamoStore;
+
+/// Seconds for which the service keeps a record.
+const DAY: i64 = 24 * 3600;
+/// LIMIT: driftless treats a record as deleted this many seconds before it is a [`DAY`] old, because clocks differ.
+const SLACK: i64 = 120;
+/// LIMIT: how long driftless waits for a missing shard to appear in a listing, as a multiple of `stream_settle`: 90
+/// seconds by default. The service's own client library waits for a little more than a minute.
+pub(super) const STALE: u32 = 45;
+/// LIMIT: the longest pause before the shards are listed again because a shard seems to be missing.
+const PAUSE: Duration = Duration::from_secs(10);
+/// LIMIT: iterators that are requested at the same time.
+const AT_ONCE: usize = 8;
+
+pub(super) struct Opened {
+    pub(super) arn: String,
+    pub(super) keys: Keys,
+    pub(super) table: Arc<Table>,
+    pub(super) lineage: Lineage,
+    /// The iterator at which the reader of each shard begins.
+    pub(super) iterators: BTreeMap<String, String>,
+}
+
+/// Returns the ARN of the table's stream. Fails if driftless cannot follow the stream. If the table's stream is off,
+/// turns it on if the setting `manage.stream` allows that.
+///
+/// # Errors
+/// Refused if there is no stream, or if its records lack the new state of items. If the pipeline has `followed` a
+/// stream before, a missing stream is Transient instead, because an operator may turn the stream on again.
+pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String> {
+    let table = present(access).await?;
+    match followable(access.options(), &table) {
+        Ok(None) => turn_on_stream(access).await,
+        Ok(Some(arn)) => Ok(arn),
+        Err(_) if followed && table.shape.stream.is_none() => Err(Error::transient(no_stream(access.options()))),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the ARN of a table's stream, if driftless can follow it. Returns `None` if the stream is off and `manage`
+/// lets driftless turn it on.
+///
+/// # Errors
+/// Refused if there is no stream, or if its records lack the new state of items.
+pub(crate) fn followable(options: &Options, table: &Described) -> Result<Option<String>> {
+    match table.shape.stream {
+        None if options.manage_stream => Ok(None),
+        _ => stream_of(options, table).map(Some),
+    }
+}
+
+async fn turn_on_stream(access: &Access) -> Result<String> {
+    let name = access.table();
+    let attempt = format!("turn on the stream of table {name}");
+    let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
+    let stream = stream.build().map_err(|_| Error::bug(format!("cannot {attempt}: the request is incomplete")))?;
+    let update = |client: Client| client.update_table().table_name(name).stream_specification(stream.clone()).send();
+    let done = access.send(&attempt, update).await;
+    // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
+    match stream_of(access.options(), &present(access).await?) {
+        Ok(arn) => {
+            tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
+            Ok(arn)
+        }
+        Err(_) => Err(done
+            .err()
+            .unwrap_or_else(|| Error::transient(format!("cannot {attempt}: the stream is not enabled yet")))),
+    }
+}
+
+/// Returns advice on how to give a table a stream that driftless can follow.
+fn advice(options: &Options) -> String {
+    let by_hand = format!(
+        "turn one on with `aws dynamodb update-table --table-name {} --stream-specification \
+         StreamEnabled=true,StreamViewType=NEW_IMAGE`, or set `manage: {{ stream: true }}` so that `run` does it",
+        options.table
+    );
+    match options.layout {
+        Layout::Teleport => format!("{by_hand}; Teleport also turns one on when it opens the table"),
+        Layout::Raw => by_hand,
+    }
+}
+
+fn stream_of(options: &Options, table: &Described) -> Result<String> {
+    let (name, advice) = (&options.table, advice(options));
+    match (table.shape.stream.as_deref(), &table.stream) {
+        (Some("NEW_IMAGE" | "NEW_AND_OLD_IMAGES"), Some(arn)) => Ok(arn.clone()),
+        (Some(view), _) => Err(Error::refused(format!(
+            "cannot follow table {name}: its stream is of type {view}, which lacks the new state of items; turn the \
+             stream off, then {advice}"
+        ))),
+        // A restored table has no stream until one is switched on.
+        (None, _) => Err(Error::refused(no_stream(options))),
+    }
+}
+
+fn no_stream(options: &Options) -> String {
+    format!("cannot follow table {}: it has no stream; {}", options.table, advice(options))
+}
+
+/// Returns where a new pipeline begins to read: before the first record of every shard without children. So the
+/// pipeline first replays the changes that these shards already hold. `again` is true if the pipeline has followed a
+/// stream before.
+///
+/// # Errors
+/// As [`stream_arn`].
+pub(crate) async fn pin(streams: &Streams, again: bool) -> Result<Checkpoint> {
+    let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
+    let first = streams.list(&arn).await?;
+    if !first.is_on {
+        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream is being turned on")));
+    }
+    // After this pause, the listing has every shard that existed before the pause.
+    sleep(streams.access().options().stream_settle).await;
+    let listing = streams.list(&arn).await?;
+    if listing.shards.is_empty() {
+        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream has no shard yet")));
+    }
+    let begin = Offset::begin(first.second).position();
+    Ok(leaves(&listing.shards).into_iter().map(|id| (offset::partition(&arn, id), begin.clone())).collect())
+}
+
+/// Opens the table's stream after the checkpoint `from`.
+///
+/// # Errors
+/// PositionLost if DynamoDB has deleted a record after `from`.
+pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened> {
+    let access = streams.access();
+    let arn = stream_arn(access, !from.is_empty()).await?;
+    let attempt = format!("follow table {}", access.table());
+    let mut known = known(from, &arn).map_err(|error| error.during(&attempt))?;
+    let mut listing = streams.list(&arn).await?;
+    if known.is_empty() {
+        let begin = |id: &str| (id.to_owned(), Progress::At(Offset::begin(listing.second)));
+        known = leaves(&listing.shards).into_iter().map(begin).collect();
+    }
+    // If a shard was read less than `stale` seconds ago, it exists, even if a listing lacks it.
+    let seen_of = |progress: &Progress| if let Progress::At(offset) = progress { Some(offset.seen()) } else { None };
+    let seen = known.values().filter_map(seen_of).max();
+    let (mut pause, mut looks) = (access.options().stream_settle, 0);
+    let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
+    let lineage = loop {
+        match Lineage::open(&known, &listing.shards, listing.second) {
+            Ok(lineage) => break lineage,
+            Err(gap) if looks > 0 && seen.is_none_or(|seen| listing.second.saturating_sub(seen) > stale) => {
+                return Err(lost(&attempt, &gap.0));
+            }
+            Err(_) => {}
+        }
+        sleep(pause).await;
+        (pause, looks) = ((pause * 2).min(PAUSE), looks + 1);
+        listing = streams.list(&arn).await?;
+    };
+    for (id, offset) in lineage.open_shards() {
+        refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}, shard {id}")))?;
+    }
+    let iterators = proven_iterators(streams, &arn, &lineage).await?;
+    let table = DynamoStore::new(access).tables().await?.into_iter().next();
+    let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: the table has just been deleted")))?;
+    let keys = Keys::of(access.options().layout, &table)?;
+    Ok(Opened { arn, keys, table, lineage, iterators })
+}
+
+/// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
+/// service's time.
+pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
+    if offset.is_begin() && second.saturating_sub(offset.seen()) > DAY - SLACK {
+        return Err(lost("read the shard's first record", "DynamoDB keeps records for a day, and may have deleted it"));
+    }
+    Ok(())
+}
+
+async fn proven_iterators(streams: &Streams, arn: &str, lineage: &Lineage) -> Result<BTreeMap<String, String>> {
+    let ready: Vec<(String, Offset)> = lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
+    let prove = |(id, offset): (String, Offset)| async move {
+        let iterator = Box::pin(streams.prove(arn, &id, &offset)).await?;
+        Ok((id, iterator))
+    };
+    stream::iter(ready.into_iter().map(prove)).buffer_unordered(AT_ONCE).try_collect().await
+}
+
+/// Reads from a checkpoint how far each shard of the stream `arn` was read.
+fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
+    let mut known = BTreeMap::new();
+    let ours = from.iter().filter(|(partition, _)| !partition.is_engine());
+    for (partition, position) in ours {
+        let named = offset::shard_of(partition);
+        let Some((_, shard)) = named.filter(|(stream, _)| *stream == arn) else {
+            let was = named.map_or(partition.as_str(), |(stream, _)| stream);
+            return Err(Error::position_lost(format!(
+                "the table's stream is {arn}, but the checkpoint belongs to {was}: the stream was turned off and on \
+                 again, or the table was replaced"
+            )));
+        };
+        let progress = match position {
+            Position::End => Progress::Ended,
+            position => Offset::read(position)?.map_or(Progress::InSomeLanes, Progress::At),
+        };
+        known.insert(shard.to_owned(), progress);
+    }
+    Ok(known)
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::error::Fault;
+    use driftless_core::model::PartitionId;
+
+    use super::*;
+
+    const ARN: &str = "arn:aws:dynamodb:us-east-1:000000000000:table/t/stream/2026-04-01T12:00:00.000";
+
+    #[test]
+    fn checkpoint_of_another_stream_is_a_lost_position() {
+        let of = |name: PartitionId, at| [(name, at)].into_iter().collect::<Checkpoint>();
+        let walk = of(PartitionId::new("!snapshot/1"), Position::End);
+        assert!(known(&walk, ARN).unwrap().is_empty());
+        let ours = of(offset::partition(ARN, "s"), Offset::begin(5).position());
+        assert_eq!(known(&ours, ARN).unwrap()["s"], Progress::At(Offset::begin(5)));
+        assert_eq!(known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Progress::InSomeLanes);
+        for other in [offset::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
+            assert_eq!(known(&of(other, Position::Start), ARN).unwrap_err().fault(), Fault::PositionLost);
+        }
+    }
+
+    #[test]
+    fn shard_not_started_within_a_day_is_a_lost_position() {
+        let begin = Offset::begin(1_000);
+        assert!(refuse_if_trimmed(&begin, 1_000 + DAY - SLACK).is_ok());
+        assert_eq!(refuse_if_trimmed(&begin, 1_001 + DAY - SLACK).unwrap_err().fault(), Fault::PositionLost);
+        assert!(refuse_if_trimmed(&Offset::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok());
+    }
+}

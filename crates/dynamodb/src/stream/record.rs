@@ -1,0 +1,96 @@
+//! Converts a record of a stream into a change. The change has the same key and body as a scan returns for the item.
+//! Pure.
+//!
+//! A deletion by expiry is a deletion like any other. Old images, which show an item before its change, are ignored.
+
+use aws_sdk_dynamodb::types::AttributeValue;
+use aws_sdk_dynamodbstreams::types::{AttributeValue as Streamed, OperationType, Record};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Micros, Op};
+
+use super::offset::Offset;
+use crate::body::{self, Attributes, DEPTH};
+use crate::layout::Keys;
+
+/// The bytes to reserve for an encoded item.
+const USUAL_BODY: usize = 2 << 10;
+
+/// Appends the change in `record` to `batch`, together with the record's position. If another program wrote the item
+/// into Teleport's table, appends only the position. `before` is the position of the previous record. Returns the
+/// position of this record.
+///
+/// # Errors
+/// Corrupt if the record is invalid, or if it does not come after the previous record.
+pub fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
+    let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
+    let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
+    let made = change.approximate_creation_date_time;
+    let second = made.as_ref().map_or(before.seen(), |made| made.secs());
+    let offset = Offset::after(&number, second)?;
+    if !offset.follows(before) {
+        return Err(broken("its sequence number does not follow that of the record before it"));
+    }
+    let at = made.map_or(0, |made| micros(made.secs(), made.subsec_nanos()));
+    let key = change.keys.ok_or_else(|| broken("it has no key"))?;
+    match (record.event_name, change.new_image) {
+        (Some(OperationType::Insert | OperationType::Modify), None) => {
+            return Err(broken("it lacks the new state of the item"));
+        }
+        // DynamoDB Local has an event type of its own for an expiry. Every stream that we follow has new images, so a
+        // record without one is a deletion.
+        (_, None) => {
+            if let Some(key) = keys.key(&converted(key, 0)?)? {
+                batch.push(Op::Delete, false, table, &key, &[], at);
+            }
+        }
+        (event, Some(image)) => {
+            let item = converted(image, 0)?;
+            if let Some(key) = keys.key(&item)? {
+                let mut bytes = Vec::with_capacity(USUAL_BODY);
+                body::encode(&item, &keys.names(), &mut bytes)?;
+                batch.push(Op::Put, event == Some(OperationType::Insert), table, &key, &bytes, at);
+            }
+        }
+    }
+    batch.mark(offset.position());
+    Ok(offset)
+}
+
+fn micros(seconds: i64, nanos: u32) -> Micros {
+    seconds.saturating_mul(1_000_000).saturating_add(i64::from(nanos / 1_000))
+}
+
+fn converted(all: std::collections::HashMap<String, Streamed>, depth: u32) -> Result<Attributes> {
+    all.into_iter().map(|(name, value)| Ok((name, convert(value, depth)?))).collect()
+}
+
+/// Converts a value to the type that the table's client uses. The client for streams has a separate type with the same
+/// variants.
+fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
+    if depth > DEPTH {
+        return Err(broken("its maps and lists are nested deeper than DynamoDB allows"));
+    }
+    Ok(match value {
+        Streamed::S(text) => AttributeValue::S(text),
+        Streamed::N(text) => AttributeValue::N(text),
+        Streamed::B(bytes) => AttributeValue::B(bytes),
+        Streamed::Bool(truth) => AttributeValue::Bool(truth),
+        Streamed::Null(null) => AttributeValue::Null(null),
+        Streamed::Ss(all) => AttributeValue::Ss(all),
+        Streamed::Ns(all) => AttributeValue::Ns(all),
+        Streamed::Bs(all) => AttributeValue::Bs(all),
+        Streamed::L(all) => {
+            AttributeValue::L(all.into_iter().map(|value| convert(value, depth + 1)).collect::<Result<_>>()?)
+        }
+        Streamed::M(all) => AttributeValue::M(converted(all, depth + 1)?),
+        _ => return Err(broken("an attribute has a type that driftless does not know")),
+    })
+}
+
+fn broken(what: &str) -> Error {
+    Error::corrupt(format!("cannot read a record of the table's stream: {what}"))
+}
+
+#[cfg(test)]
+#[path = "record_tests.rs"]
+mod tests;

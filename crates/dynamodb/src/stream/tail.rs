@@ -1,0 +1,22 @@
+//! Opens a table's stream, and starts the task that reads the shards.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::Checkpoint;
+use driftless_core::pool::Pool;
+use driftless_core::tail::TaskTail;
+use tokio::sync::mpsc;
+
+use super::api::Streams;
+use super::follow::Follower;
+use super::shared::Shared;
+
+/// Opens the stream after the checkpoint `from`.
+pub(crate) async fn open(streams: &Streams, shared: &Arc<Shared>, from: &Checkpoint, pool: &Pool) -> Result<TaskTail> {
+    let opened = super::open::open(streams, from).await?;
+    let (ask, head_requests) = mpsc::unbounded_channel();
+    let (number, at_end) = (shared.begin(ask), Arc::clone(shared));
+    let follow = |out| Follower::new(streams, shared, pool, opened, head_requests, out).run();
+    Ok(TaskTail::start(follow, move || at_end.end(number)))
+}

@@ -1,0 +1,36 @@
+//! The contract tests for DynamoDB with Teleport's layout. boto3 writes to the source.
+
+use std::sync::Arc;
+
+use driftless_dynamodb::{Access, DynamoSink, DynamoSource, DynamoStore, Role};
+use driftless_testkit::boto::{name, server, value};
+use driftless_testkit::conformance::{Rig, stream};
+
+use crate::options_at;
+
+async fn rig() -> Rig {
+    let (server, from, to) = (server(), name("contracts"), name("copied"));
+    server.teleport(&from);
+    let access = Access::new(&options_at(server, Role::Source, &from));
+    let copied = Access::new(&options_at(server, Role::Sink, &to));
+    Rig {
+        source: Arc::new(DynamoSource::new(&access)),
+        store: Arc::new(DynamoStore::new(&access)),
+        sink_store: Arc::new(DynamoStore::new(&copied)),
+        sink: Arc::new(DynamoSink::new(&copied)),
+        stream: stream(),
+        write: Box::new(move |all| {
+            let text = |key: &Vec<u8>| String::from_utf8(key.clone()).unwrap();
+            let all: Vec<_> = all.iter().map(|(key, bytes)| (text(key), bytes.as_deref().map(value))).collect();
+            for part in all.chunks(100) {
+                server.write(&from, part);
+            }
+        }),
+        held: <[u8]>::to_vec,
+        guard: Box::new(()),
+    }
+}
+
+driftless_testkit::conformance!(@each rig, scan_sees_every_key_once, a_scan_resumes_after_any_key, get_returns_existing_keys,
+    body_roundtrips_bit_for_bit);
+driftless_testkit::conformance!(@sink rig);

@@ -1,0 +1,58 @@
+//! A claim notices that the destination table is no longer the one that its record describes.
+
+use driftless_core::model::{Layout, PartitionId, StreamId, StreamMark};
+use driftless_core::sink::Sink as _;
+use driftless_core::store::Store as _;
+use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
+use driftless_testkit::boto::{name, server};
+use serde_json::json;
+
+use super::writing::{blocking, claim, commit};
+use crate::options_at;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
+    let (from, to) = (name("raw-from"), name("raw-to"));
+    let made = from.clone();
+    blocking(move || server().teleport(&made)).await;
+    let side = |role, table: &str| {
+        let options = options_at(server(), role, table);
+        Access::new(&driftless_dynamodb::Options { layout: Layout::Raw, ..options })
+    };
+    let tables = DynamoStore::new(&side(Role::Source, &from)).tables().await.unwrap();
+    let sink = DynamoSink::new(&side(Role::Sink, &to));
+    let (_, mut writer) = sink.claim(&claim("raw", None)).await.unwrap();
+    sink.prepare(&tables, true).await.unwrap();
+    writer.commit(commit(1, &[])).await.unwrap();
+    let replaced = async |seen: u64| {
+        let (record, _) = sink.claim(&claim("raw", Some(seen))).await.unwrap();
+        assert!(record.checkpoint.names(&PartitionId::new("p")), "a new claim keeps the positions");
+        record.checkpoint.names(&StreamMark::Replaced.id())
+    };
+    assert!(!replaced(1).await);
+    blocking(move || server().call("delete_table", &json!({"TableName": to}))).await;
+    assert!(replaced(2).await);
+    assert!(replaced(3).await, "the mark stays until a resync");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_record_without_a_table_id_is_accepted() {
+    let table = name("old-record");
+    let sink = DynamoSink::new(&Access::new(&options_at(server(), Role::Sink, &table)));
+    let (_, mut writer) = sink.claim(&claim("old", None)).await.unwrap();
+    writer.commit(commit(1, &[])).await.unwrap();
+    let key = json!({"Stream": {"S": "old"}, "Record": {"S": "stream"}});
+    let ours = format!("{table}_driftless");
+    let older = json!({"TableName": ours, "Key": key, "UpdateExpression": "REMOVE TableId"});
+    let held = json!({"TableName": ours, "Key": {"Stream": {"S": "!held"}, "Record": {"S": table}}});
+    blocking(move || {
+        server().call("update_item", &older);
+        server().call("delete_item", &held);
+    })
+    .await;
+    let (record, _) = sink.claim(&claim("old", Some(1))).await.unwrap();
+    assert!(!record.checkpoint.names(&StreamMark::Replaced.id()));
+    let seen = sink.inspect(&StreamId::new("old")).await.unwrap().unwrap();
+    sink.forget(&StreamId::new("old"), &seen).await.unwrap();
+    assert!(blocking(move || server().items(&format!("{table}_driftless"))).await.is_empty());
+}

@@ -1,0 +1,390 @@
+//! The lanes that a session has claimed. The phases of the session use them through `ClaimedLanes`, which feeds the
+//! lanes, waits for them and publishes their status.
+//!
+//! A *lane* writes the changes of its share of the keys to the sink. A *dispatch* passes one batch or mark to the
+//! lanes, under one sequence number. The *frontier* is the checkpoint that all lanes have passed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, Claim, Micros, PartitionId, Position, Scope, StreamRecord};
+use driftless_core::pool::Pool;
+use driftless_core::sink::Writer;
+use driftless_core::source::Fut;
+use driftless_core::telemetry::waits::waiting;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::flow::dispatcher::Dispatcher;
+use crate::flow::ended_partitions::EndedPartitions;
+use crate::flow::frontier::Frontier;
+use crate::flow::live_cluster::Watch;
+use crate::lane::Lane;
+use crate::lane::heartbeat::Heartbeat;
+use crate::lane::inbox::{Inbox, inbox};
+use crate::lane::patches::{Patches, Staged};
+use crate::lane::progress::Progress;
+use crate::lane::runner::{Runner, Signals};
+use crate::pipeline::Pipeline;
+use crate::status::State;
+use crate::{preflight, report};
+
+pub(crate) const TABLES: &str = "the source to describe its tables";
+pub(crate) const PREPARE: &str = "the destination to create its tables";
+pub(crate) const SETTLE: &str = "the destination to build keys and indexes";
+
+/// State that the phases of a session share.
+pub(crate) struct ClaimedLanes<'a> {
+    pub(crate) pipeline: &'a Pipeline,
+    pub(crate) dispatcher: Dispatcher,
+    pub(crate) lanes: FuturesUnordered<Fut<'static, ()>>,
+    pub(crate) signals: Signals,
+    pub(crate) pool: Pool,
+    pub(crate) foreign: bool,
+    pub(crate) gauges: report::Gauges,
+    pub(crate) ended: EndedPartitions,
+    /// Detects a running cluster on the destination.
+    watch: Watch,
+    /// Number of changes that earlier sessions committed.
+    changes_before: u64,
+    next_tick: Duration,
+    /// Sequence number of the newest dispatch, and when [`ClaimedLanes::tick`] first saw it.
+    newest: (u64, Duration),
+    /// The pending request for the source's head, and when it was sent.
+    head: Option<(Duration, Fut<'a, Checkpoint>)>,
+    /// The source's newest head. Cleared once the status shows that the frontier has reached this head.
+    unreached_head: Option<Checkpoint>,
+    /// Whether the source's stream is open.
+    is_open: bool,
+}
+
+/// The reason why a wait of the session has ended.
+pub(crate) enum Event<T> {
+    /// The awaited result has arrived.
+    Ready(T),
+    /// The frontier may have moved, or a tick is due.
+    Poll,
+}
+
+impl<'a> ClaimedLanes<'a> {
+    /// Stops the lanes and waits for them, so that no lane is still retrying a commit when the next session starts.
+    /// Returns `result`, the result of the session. If the session failed only because a lane had ended, returns that
+    /// lane's error instead.
+    pub(crate) async fn shut_down<T>(&mut self, result: Result<T>) -> Result<T> {
+        self.signals.end();
+        self.dispatcher.close();
+        let mut first = None;
+        while let Some(ended) = self.lanes.next().await {
+            let own = ended.err().filter(|error| error.fault() != Fault::Stopped);
+            first = first.or(own);
+        }
+        match (result, first) {
+            (Err(error), Some(first)) if error.fault() == Fault::Stopped => Err(first),
+            (result, _) => result,
+        }
+    }
+
+    /// Claims every lane and starts it. Also returns the checkpoint of each lane.
+    pub(crate) async fn claim(
+        pipeline: &'a Pipeline,
+        record: Option<StreamRecord>,
+    ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
+        let foreign = match &record {
+            Some(record) => record.foreign,
+            None => {
+                let holds_data = pipeline.unless_stopped(Box::pin(preflight::holds_data(pipeline)));
+                waiting("the destination to say whether it holds data", holds_data).await?
+            }
+        };
+        let settings = &pipeline.settings;
+        let scope = Scope { lanes: pipeline.lanes(record.as_ref()), ..settings.scope.clone() };
+        let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
+        let pool = Pool::for_memory(settings.memory);
+        let mut claimed = Vec::new();
+        for lane in 0..scope.lanes {
+            let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
+            let (stream, owner, scope) = (settings.stream.clone(), settings.owner.clone(), scope.clone());
+            let lanes = record.as_ref().filter(|r| r.owner != settings.owner && !settings.takeover).map(|r| &r.lanes);
+            let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
+            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign };
+            claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
+        }
+        if let Some(guard) = &pipeline.guard {
+            // Check again: `promote` may have marked the destination just before the claim.
+            guard.refuse_promoted().await?;
+        }
+        let mut checkpoints: Vec<_> = claimed.iter().map(|(record, _)| record.checkpoint.clone()).collect();
+        let ended = EndedPartitions::recover(&mut checkpoints);
+        let epoch = claimed.iter().map(|(record, _)| record.epoch).max().unwrap_or(0);
+        report::claimed(settings.stream.as_str(), epoch);
+        let before = record.iter().flat_map(|record| &record.lanes).map(|lane| lane.epoch).max();
+        pipeline.status.update(|status| {
+            // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
+            status.consistent &= before == Some(status.epoch);
+            status.epoch = epoch;
+        });
+        let limits = pipeline.sink.limits();
+        let running = FuturesUnordered::new();
+        let (mut inboxes, mut done) = (Vec::new(), Vec::new());
+        for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
+            // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
+            let (feeder, work) = inbox(2 * pool.count() + 64);
+            let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, periods, pipeline.clock.now());
+            let runner = Self::runner(pipeline, number, record.epoch, lane, writer, work, &signals);
+            done.push(runner.done.clone());
+            running.push(pipeline.host.start(format!("lane-{number}"), runner));
+            inboxes.push(feeder);
+        }
+        let frontier = Frontier::new(done, Checkpoint::meet(&checkpoints));
+        let claimed = ClaimedLanes {
+            pipeline,
+            dispatcher: Dispatcher::new(inboxes, frontier, pipeline.guard.clone()),
+            lanes: running,
+            signals,
+            pool,
+            foreign,
+            gauges: report::Gauges::new(settings.stream.as_str()),
+            ended,
+            watch: Watch::new(pipeline.guard.clone(), Arc::clone(&pipeline.clock), periods.guard),
+            changes_before: pipeline.status.get().changes,
+            next_tick: pipeline.clock.now(),
+            newest: (0, pipeline.clock.now()),
+            head: None,
+            unreached_head: None,
+            is_open: false,
+        };
+        Ok((claimed, checkpoints))
+    }
+
+    fn runner(
+        pipeline: &Pipeline,
+        number: u16,
+        epoch: u64,
+        lane: Lane,
+        writer: Box<dyn Writer>,
+        inbox: Inbox,
+        signals: &Signals,
+    ) -> Runner {
+        let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
+        let stream = &pipeline.settings.stream;
+        Runner {
+            report: report::LaneReport::new(stream.as_str(), number, pipeline.status.clone()),
+            lane,
+            writer,
+            inbox,
+            answers: VecDeque::new(),
+            patches: Patches {
+                source: Arc::clone(&pipeline.source),
+                source_store: Arc::clone(&pipeline.source_store),
+                sink_store: Arc::clone(&pipeline.sink_store),
+            },
+            staged: Staged::default(),
+            done: Progress::default(),
+            signals: signals.clone(),
+            heartbeat: Heartbeat::new(
+                sink,
+                stream.clone(),
+                number,
+                epoch,
+                Arc::clone(&clock),
+                &pipeline.settings.timing,
+            ),
+            timing: pipeline.settings.timing,
+            clock,
+            published: 0,
+            split: None,
+        }
+    }
+
+    /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Waits for these commits.
+    pub(crate) async fn mark(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<()> {
+        let seq = self.dispatcher.mark(forget, upto)?;
+        self.wait_until_durable(seq).await
+    }
+
+    /// Makes the lanes commit everything that they have received. Waits for these commits.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.dispatcher.flush()?;
+        self.wait_until_durable(self.dispatcher.frontier().last_seq()).await
+    }
+
+    /// Waits until the dispatch `seq` and all earlier ones are durable in every lane.
+    pub(crate) async fn wait_until_durable(&mut self, seq: u64) -> Result<()> {
+        loop {
+            self.dispatcher.advance();
+            if self.dispatcher.frontier().has_passed(seq) {
+                return Ok(());
+            }
+            self.tick();
+            let pause = self.next_tick.saturating_sub(self.pipeline.clock.now());
+            tokio::select! {
+                biased;
+                ended = self.lanes.next() => return Err(lane_ended(ended)),
+                live = self.watch.alarm() => return Err(live),
+                head = answer(&mut self.head) => self.on_head(head)?,
+                () = self.signals.progress.notified() => {}
+                () = self.pipeline.clock.sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Waits for `other`, or for any event that the session must handle. `other` must be cancel-safe.
+    pub(crate) async fn event<T>(&mut self, other: impl Future<Output = Result<T>>) -> Result<Event<T>> {
+        let pipeline = self.pipeline;
+        let pause = self.next_tick.saturating_sub(pipeline.clock.now());
+        tokio::select! {
+            biased;
+            ended = self.lanes.next() => Err(lane_ended(ended)),
+            live = self.watch.alarm() => Err(live),
+            came = other => Ok(Event::Ready(came?)),
+            head = answer(&mut self.head) => {
+                self.on_head(head)?;
+                Ok(Event::Poll)
+            }
+            () = self.signals.progress.notified() => Ok(Event::Poll),
+            () = pipeline.clock.sleep(pause) => Ok(Event::Poll),
+        }
+    }
+
+    /// Requests the source's head and publishes the status, once a second. Also publishes the status as soon as the
+    /// frontier has reached the newest head.
+    pub(crate) fn tick(&mut self) {
+        let pipeline = self.pipeline;
+        let now = pipeline.clock.now();
+        if now < self.next_tick {
+            // Do not wait for the next tick. By then a busy source has a newer head, and the copy would always seem
+            // to be catching up.
+            let frontier = self.dispatcher.frontier().checkpoint();
+            if self.unreached_head.take_if(|head| frontier.covers(head)).is_some() {
+                self.publish(now);
+            }
+            return;
+        }
+        self.next_tick = now + self.pipeline.settings.timing.periods.tick;
+        let last = self.dispatcher.frontier().last_seq();
+        if last != self.newest.0 {
+            self.newest = (last, now);
+        }
+        if self.head.is_none() {
+            self.ended.on_head_request(self.dispatcher.frontier().checkpoint());
+            self.head = Some((now, pipeline.source.head()));
+        }
+        self.publish(now);
+    }
+
+    pub(crate) fn publish(&mut self, now: Duration) {
+        let (pipeline, frontier) = (self.pipeline, self.dispatcher.frontier());
+        let limit = pipeline.settings.timing.limits.silence;
+        let lag = pipeline.status.lag().lag(now, frontier.checkpoint(), limit);
+        let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
+        let routed = self.dispatcher.routed();
+        let changes = self.changes_before + self.signals.committed();
+        let complete = pipeline.status.lag().age(now).map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
+        let (silence, passed) = (pipeline.status.lag().silence(now, limit), frontier.has_passed(self.newest.0));
+        // An open stream does not prove that the source is reachable, because a journal opens without its source. So if
+        // the source is silent, expect more changes only if this session has already received some.
+        let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
+        let drained = if may_arrive { !self.is_busy() } else { passed };
+        let status = pipeline.status.update(|status| {
+            (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
+            status.silence = if status.counts_silence { silence } else { Duration::ZERO };
+            status.changes = changes;
+            status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
+            status.problem = pipeline.source.problem();
+            status.lag_changes = routed.covers(&status.head).then_some(open);
+            status.frontier = checkpoint;
+            status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
+            status.clone()
+        });
+        report::status(&self.gauges, &status);
+    }
+
+    /// Handles the result of a request for the source's head. An error usually ends the session. But the session
+    /// ignores a recoverable error while it is still receiving or writing changes.
+    fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
+        self.head = None;
+        let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
+        self.ended.on_head(&head);
+        let now = self.pipeline.clock.now();
+        let limit = self.pipeline.settings.timing.limits.silence;
+        let away = self.pipeline.status.lag().silence(now, limit);
+        if !away.is_zero() {
+            report::answers_again(self.pipeline.settings.stream.as_str(), "source", away);
+        }
+        self.pipeline.status.lag().head(asked, now, head.clone(), limit);
+        self.unreached_head = Some(head.clone());
+        self.pipeline.status.update(|status| {
+            status.head = head;
+            status.heads += 1;
+        });
+        self.publish(self.pipeline.clock.now());
+        Ok(())
+    }
+
+    /// Passes on `answer`, the result of a request to the source. If `answer` is a recoverable error and the session is
+    /// still receiving or writing changes, returns `Ok(None)` instead.
+    pub(crate) fn unless_busy<T>(&self, answer: Result<T>) -> Result<Option<T>> {
+        match answer {
+            Err(error) if error.fault().is_recoverable() && self.is_busy() => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
+    /// Notes that the source's stream is open, so that changes may arrive from now on.
+    pub(crate) fn opened(&mut self) {
+        self.is_open = true;
+        self.newest.1 = self.pipeline.clock.now();
+    }
+
+    fn is_busy(&self) -> bool {
+        let (last, since) = self.newest;
+        !self.dispatcher.frontier().has_passed(last)
+            || self.pipeline.clock.now() < since + self.pipeline.settings.timing.periods.linger
+    }
+
+    pub(crate) fn set_state(&self, state: State, reason: &str) {
+        self.pipeline.status.update(|status| {
+            status.state = state;
+            status.consistent &= !matches!(state, State::Snapshot | State::Gap);
+            reason.clone_into(&mut status.reason);
+        });
+    }
+
+    /// Finishes the changes in flight and ends the lanes.
+    pub(crate) async fn drain(&mut self) -> Result<()> {
+        self.dispatcher.close();
+        loop {
+            tokio::select! {
+                biased;
+                ended = self.lanes.next() => match ended {
+                    Some(ended) => ended?,
+                    None => break,
+                },
+                live = self.watch.alarm() => return Err(live),
+            }
+        }
+        self.dispatcher.advance();
+        // All lanes have ended, so the sink has everything that was received. No more changes will arrive.
+        self.is_open = false;
+        self.publish(self.pipeline.clock.now());
+        Ok(())
+    }
+}
+
+/// Waits for the head that was requested. Never returns if no head was requested.
+async fn answer(head: &mut Option<(Duration, Fut<'_, Checkpoint>)>) -> Result<(Duration, Checkpoint)> {
+    match head {
+        Some((asked, head)) => head.await.map(|head| (*asked, head)),
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns the error of a lane that has ended while the session still feeds it.
+fn lane_ended(ended: Option<Result<()>>) -> Error {
+    match ended {
+        Some(Err(error)) => error,
+        Some(Ok(())) | None => Error::bug("cannot run the lanes: a lane has ended before its work was done"),
+    }
+}

@@ -1,0 +1,44 @@
+//! The clock of a pipeline. A simulation uses a clock of its own. Pure code has no clock: it gets the time as an
+//! argument.
+
+use std::time::Duration;
+
+use driftless_core::model::Micros;
+use futures_util::future::BoxFuture;
+
+/// A source of time.
+pub trait Clock: Send + Sync {
+    /// Returns the time since a fixed moment of this process. Never goes back.
+    fn now(&self) -> Duration;
+
+    /// Returns the wall-clock time. Use it only for expiry and the age of changes.
+    fn wall(&self) -> Micros;
+
+    /// Waits for the duration `pause`.
+    fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()>;
+}
+
+/// The clock of this machine. It waits with tokio's timer.
+#[derive(Debug)]
+pub struct RealClock(std::time::Instant);
+
+impl Default for RealClock {
+    fn default() -> Self {
+        Self(std::time::Instant::now())
+    }
+}
+
+impl Clock for RealClock {
+    fn now(&self) -> Duration {
+        self.0.elapsed()
+    }
+
+    fn wall(&self) -> Micros {
+        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        Micros::try_from(since.as_micros()).unwrap_or(Micros::MAX)
+    }
+
+    fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(pause))
+    }
+}

@@ -1,0 +1,73 @@
+//! Finds the differences between rows of a source and rows of a sink. Pure: the caller passes the time.
+
+use std::collections::HashMap;
+
+use driftless_core::convert::Converter;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Micros};
+use foldhash::fast::FixedState;
+
+/// How the two sides differ in one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Difference {
+    /// Only the source has the key.
+    Missing,
+    /// Both sides have the key, with different contents.
+    Different,
+    /// Only the sink has the key.
+    Extra,
+}
+
+/// Compares the source's rows in `page` with the sink's rows in `sink`, by key. Compares only the rows at the indices
+/// in `asked`. Returns each difference with its row's index in `page`. A row that has expired at `now` counts as
+/// absent.
+pub fn against_sink(
+    page: &Batch,
+    asked: &[usize],
+    sink: &Batch,
+    converter: &dyn Converter,
+    now: Micros,
+) -> Result<Vec<(usize, Difference)>> {
+    let held = by_key(sink);
+    let mut differences = Vec::new();
+    for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
+        let expired = converter.expired(row, false, now)?;
+        let there = held.get(row.key).map(|&at| sink.row(at));
+        let there = there.filter(|held| !matches!(converter.expired(*held, true, now), Ok(true)));
+        match there {
+            None if !expired => differences.push((index, Difference::Missing)),
+            Some(_) if expired => differences.push((index, Difference::Extra)),
+            Some(there) if !converter.same(row, there)? => differences.push((index, Difference::Different)),
+            None | Some(_) => {}
+        }
+    }
+    Ok(differences)
+}
+
+/// Finds rows in a page of the sink that the source lacks. `asked` has the indices of the rows to look at. Returns the
+/// index of each such row in the page, and whether the row has expired. An expired row is not a difference, but may be
+/// removed.
+pub fn extras(
+    page: &Batch,
+    asked: &[usize],
+    source: &Batch,
+    converter: &dyn Converter,
+    now: Micros,
+) -> Result<Vec<(usize, bool)>> {
+    let held = by_key(source);
+    let mut extras = Vec::new();
+    for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
+        let is_absent = held.get(row.key).map_or(Ok(true), |&at| converter.expired(source.row(at), false, now))?;
+        if is_absent {
+            extras.push((index, converter.expired(row, true, now)?));
+        }
+    }
+    Ok(extras)
+}
+
+/// Returns the index of each row of a batch, by key. All rows must be of one table.
+pub fn by_key(batch: &Batch) -> HashMap<&[u8], usize, FixedState> {
+    let mut rows = HashMap::with_capacity_and_hasher(batch.len(), FixedState::with_seed(0x6b65_7973));
+    rows.extend(batch.rows().enumerate().map(|(index, row)| (row.key, index)));
+    rows
+}

@@ -1,0 +1,52 @@
+//! A digest of the keys of a copy. It shows whether another program has added or removed keys since `clone` finished
+//! the copy.
+
+use std::hash::BuildHasher;
+
+use driftless_core::convert::Converter;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Row};
+use foldhash::fast::FixedState;
+
+/// A digest of a set of keys, independent of their order. Items that expire are left out, because they disappear by
+/// themselves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyDigest {
+    count: u64,
+    sum: u64,
+}
+
+impl KeyDigest {
+    /// Adds the keys of a page.
+    pub(crate) fn add(&mut self, page: &Batch, converter: &dyn Converter, from_sink: bool) -> Result<()> {
+        for row in page.rows() {
+            if let Some(hash) = hash(row, converter, from_sink)? {
+                (self.count, self.sum) = (self.count.wrapping_add(1), self.sum.wrapping_add(hash));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a row's key from the digest. The key must have been added before.
+    pub(crate) fn remove(&mut self, row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<()> {
+        if let Some(hash) = hash(row, converter, from_sink)? {
+            (self.count, self.sum) = (self.count.wrapping_sub(1), self.sum.wrapping_sub(hash));
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Display for KeyDigest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{:016x}", self.count, self.sum)
+    }
+}
+
+/// Returns the hash of a row's key, or `None` for a row that the digest leaves out. The seed is fixed, because the
+/// digest is stored.
+fn hash(row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<Option<u64>> {
+    if row.table.is_pseudo() || converter.expires(row, from_sink)? {
+        return Ok(None);
+    }
+    Ok(Some(FixedState::with_seed(0x636f_7079).hash_one((row.table.name.as_str(), row.key))))
+}

@@ -1,0 +1,138 @@
+//! Passes changes to the lanes. Gives each batch a sequence number, and records the position that each partition has
+//! reached. During a resync, also records in a [`Window`] which keys the tail changes.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
+
+use crate::flow::frontier::Frontier;
+use crate::flow::live_cluster::Guard;
+use crate::flow::window::Window;
+use crate::lane::inbox::Feeder;
+use crate::lane::route::{Router, Work};
+
+/// Feeds the lanes of one session.
+pub struct Dispatcher {
+    router: Router,
+    inboxes: Vec<Feeder>,
+    frontier: Frontier,
+    /// The position up to which each partition was passed to the lanes.
+    routed: Checkpoint,
+    /// The open window. It records which keys the tail changes while a resync reads rows.
+    pub(crate) window: Option<Window>,
+    /// Set if the tail's last batch ended in the middle of a source transaction: the position that the batch reached.
+    open: Option<(PartitionId, Position)>,
+    guard: Option<Arc<Guard>>,
+}
+
+impl Dispatcher {
+    /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
+    /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
+    pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<Guard>>) -> Self {
+        let lanes = u16::try_from(inboxes.len()).expect("a stream has fewer than 65 536 lanes");
+        let routed = frontier.checkpoint().clone();
+        Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard }
+    }
+
+    /// Passes a batch to the lanes.
+    pub fn batch(&mut self, batch: Batch) -> Result<()> {
+        self.note_heartbeats(&batch)?;
+        if !batch.partition.is_engine() {
+            self.note_open(&batch);
+            if let Some(window) = &mut self.window {
+                window.note(&batch);
+            }
+        }
+        self.send(batch, None)
+    }
+
+    /// Passes some changes of a batch to the lanes: those at the indices `keep`.
+    pub fn picked(&mut self, batch: Batch, keep: Vec<u32>) -> Result<()> {
+        self.note_heartbeats(&batch)?;
+        self.send(batch, Some(keep))
+    }
+
+    /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`, without changes. Returns
+    /// the sequence number to wait for.
+    pub fn mark(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
+        let seq = self.frontier.dispatch(0, forget.to_vec(), upto.to_vec());
+        self.routed.retain(|partition| !forget.contains(partition));
+        for (partition, position) in upto {
+            self.routed.advance(partition, position);
+        }
+        for inbox in &self.inboxes {
+            inbox.give(Work::Mark { seq, forget: forget.to_vec(), upto: upto.to_vec() })?;
+        }
+        Ok(seq)
+    }
+
+    /// Makes the lanes write the changes and positions that they hold back.
+    pub fn flush(&self) -> Result<()> {
+        self.inboxes.iter().try_for_each(|inbox| inbox.give(Work::Flush))
+    }
+
+    /// Ends the lanes: they finish what they have and get nothing more.
+    pub fn close(&mut self) {
+        self.inboxes.clear();
+    }
+
+    /// Returns the frontier, which records the progress of all lanes.
+    pub fn frontier(&self) -> &Frontier {
+        &self.frontier
+    }
+
+    /// Advances the frontier to the progress that the lanes have reported. Returns true if it moved.
+    pub fn advance(&mut self) -> bool {
+        self.frontier.advance()
+    }
+
+    /// Returns the position up to which each partition was passed to the lanes.
+    pub fn routed(&self) -> &Checkpoint {
+        &self.routed
+    }
+
+    /// Returns whether the lanes hold only the beginning of a source transaction. Until the rest has arrived, pass no
+    /// other changes: a lane would commit them together with half of the transaction.
+    pub fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Makes the lanes save the auth server heartbeats of `batch` in their checkpoints, so that the next process does
+    /// not mistake them for servers on the destination. Call it before you pass `batch` to the lanes. Inside a source
+    /// transaction, a later call saves the heartbeats.
+    fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
+        let Some(guard) = &self.guard else { return Ok(()) };
+        guard.note(batch);
+        if self.is_open() {
+            return Ok(());
+        }
+        let step = guard.unwritten(&self.routed);
+        step.map_or(Ok(()), |step| self.mark(&step.forget, &step.upto).map(drop))
+    }
+
+    fn note_open(&mut self, batch: &Batch) {
+        let reached = if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() };
+        // A repeated position from before the open transaction does not end that transaction.
+        let stays_open = |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;
+        let earlier = self.open.take().filter(stays_open);
+        self.open = earlier.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
+    }
+
+    fn send(&mut self, batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
+        let recorded = !batch.partition.is_unrecorded();
+        let upto = batch.upto().clone();
+        let moves = recorded && *self.routed.get(&batch.partition) < upto;
+        let upto = if moves { vec![(batch.partition.clone(), upto)] } else { Vec::new() };
+        let changes = keep.as_ref().map_or(batch.len(), Vec::len);
+        for (partition, position) in &upto {
+            self.routed.advance(partition, position);
+        }
+        let seq = self.frontier.dispatch(changes, Vec::new(), upto);
+        let batch = Arc::new(batch);
+        for (inbox, share) in self.inboxes.iter().zip(self.router.shares(seq, &batch, keep)) {
+            inbox.give(Work::Share(share))?;
+        }
+        Ok(())
+    }
+}

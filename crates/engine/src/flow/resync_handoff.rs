@@ -1,0 +1,195 @@
+//! Passes rows from the comparer to the loop that feeds the lanes. The *comparer* reads both stores during a resync or
+//! repair.
+//!
+//! The comparer opens a [`Window`], which records the keys that the tail changes. Then the comparer reads rows, and
+//! gives the loop these rows and the source's head. The loop passes the tail's changes to the lanes up to that head. It
+//! then closes the window, writes the rows whose keys did not change, and tells the comparer which rows to reread.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position};
+use driftless_core::telemetry::waits::waiting;
+use tokio::sync::{Notify, oneshot};
+
+use crate::flow::dispatcher::Dispatcher;
+use crate::flow::window::{RowState, Window};
+
+/// A request of the comparer.
+enum Request {
+    /// Open this window, which records from now on which keys the tail changes.
+    Open(Window, oneshot::Sender<()>),
+    /// Write these rows once the lanes have received the tail up to `until`. The answer has the indices of rows to read
+    /// again.
+    Write { until: Checkpoint, rows: Batch, answer: oneshot::Sender<Vec<u32>> },
+    /// Commit these positions after all rows that were written before. The answer comes when they are durable in every
+    /// lane.
+    Mark { forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>, answer: oneshot::Sender<()> },
+    /// Answer once this dispatch is durable in every lane.
+    Marked { seq: u64, answer: oneshot::Sender<()> },
+}
+
+/// Holds the comparer's request. There is at most one at a time.
+#[derive(Default)]
+pub(crate) struct Handoff {
+    request: Mutex<Option<Request>>,
+    placed: Notify,
+}
+
+impl Handoff {
+    pub(crate) async fn open(&self, window: Window) -> Result<()> {
+        self.ask(|answer| Request::Open(window, answer)).await
+    }
+
+    /// Writes rows once the lanes have received the tail up to `until`. Returns the indices of rows to read again.
+    pub(crate) async fn write(&self, until: Checkpoint, rows: Batch) -> Result<Vec<u32>> {
+        let answer = self.ask(|answer| Request::Write { until, rows, answer });
+        waiting("the changes that were made during the comparison", answer).await
+    }
+
+    /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`. Returns when both are
+    /// durable.
+    pub(crate) async fn mark(&self, forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>) -> Result<()> {
+        let answer = self.ask(|answer| Request::Mark { forget, upto, answer });
+        waiting("the destination to write the result of the comparison", answer).await
+    }
+
+    /// Waits until the comparer has a request.
+    pub(crate) async fn placed(&self) {
+        self.placed.notified().await;
+    }
+
+    /// Handles the request, if there is one and it can be handled now.
+    pub(crate) fn serve(&self, dispatcher: &mut Dispatcher) -> Result<()> {
+        let mut slot = self.lock();
+        let due = match slot.as_ref() {
+            None => false,
+            Some(Request::Write { until, .. }) => dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open(),
+            Some(Request::Marked { seq, .. }) => dispatcher.frontier().has_passed(*seq),
+            Some(Request::Open(..)) => true,
+            Some(Request::Mark { .. }) => !dispatcher.is_open(),
+        };
+        let Some(request) = slot.take_if(|_| due) else { return Ok(()) };
+        drop(slot);
+        // If an answer cannot be sent, ignore that: the comparer has ended.
+        match request {
+            Request::Open(window, answer) => {
+                dispatcher.window = Some(window);
+                answer.send(()).unwrap_or_default();
+            }
+            Request::Write { rows, answer, .. } => {
+                let again = close_window(dispatcher, rows)?;
+                drop(answer.send(again));
+            }
+            Request::Mark { forget, upto, answer } => {
+                let seq = dispatcher.mark(&forget, &upto)?;
+                *self.lock() = Some(Request::Marked { seq, answer });
+            }
+            Request::Marked { answer, .. } => answer.send(()).unwrap_or_default(),
+        }
+        Ok(())
+    }
+
+    /// Hands the request to the loop that feeds the lanes, and returns a future of the answer. The request is handed
+    /// over at once, even if the future is never polled.
+    fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> impl Future<Output = Result<T>> {
+        let (sender, answer) = oneshot::channel();
+        let before = self.lock().replace(request(sender));
+        assert!(before.is_none(), "the comparer must wait for the answer to its last request");
+        self.placed.notify_one();
+        async move { answer.await.map_err(|_| Error::stopped()) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Request>> {
+        self.request.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>> {
+    let window = dispatcher.window.take().unwrap_or_default();
+    let (mut keep, mut again, mut patched) = (Vec::new(), Vec::new(), HashSet::new());
+    for (index, row) in rows.rows().enumerate() {
+        match window.row_state(&row.table.name, row.key) {
+            RowState::Clean => keep.push(index as u32),
+            RowState::Patched if row.op == Op::Put => {
+                keep.push(index as u32);
+                patched.insert(row.key.to_vec());
+            }
+            RowState::Superseded => {}
+            RowState::Patched | RowState::Again => again.push(index as u32),
+        }
+    }
+    for patch in window.patches.rows().filter(|patch| patched.contains(patch.key)) {
+        keep.push(rows.len() as u32);
+        let table = rows.table(patch.table);
+        rows.push(patch.op, false, table, patch.key, patch.body, patch.at);
+    }
+    // These rows enter the stream as one unit.
+    rows.mark(Position::End);
+    if !keep.is_empty() {
+        dispatcher.picked(rows, keep)?;
+    }
+    Ok(again)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use driftless_core::model::Steps;
+
+    use super::*;
+    use crate::flow::frontier::Frontier;
+    use crate::lane::inbox::inbox;
+    use crate::lane::progress::Progress;
+    use crate::lane::route::Work;
+
+    fn tail_batch(key: &str, to: u8) -> Batch {
+        let mut batch = Batch::unpooled();
+        batch.begin(&PartitionId::new("p"), Position::at([to - 1]), Steps::Ordinal);
+        let table = batch.table(&Arc::default());
+        batch.push(Op::Delete, false, table, key.as_bytes(), b"", 0);
+        batch.mark(Position::at([to]));
+        batch
+    }
+
+    #[tokio::test]
+    async fn repair_rows_wait_for_the_head_and_skip_touched_keys() {
+        let (feeder, work) = inbox(8);
+        let frontier = Frontier::new(vec![Progress::default()], Checkpoint::default());
+        let mut dispatcher = Dispatcher::new(vec![feeder], frontier, None);
+        let handoff = Handoff::default();
+        let comparer = async {
+            handoff.open(Window::default()).await.unwrap();
+            let mut rows = Batch::unpooled();
+            rows.begin(&PartitionId::new("!repair"), Position::Start, Steps::Key);
+            let table = rows.table(&Arc::default());
+            rows.push(Op::Put, false, table, b"a", b"old", 0);
+            rows.push(Op::Put, false, table, b"b", b"value", 0);
+            let until = [(PartitionId::new("p"), Position::at([2]))].into_iter().collect();
+            handoff.write(until, rows).await.unwrap()
+        };
+        let feeder = async {
+            handoff.placed().await;
+            handoff.serve(&mut dispatcher).unwrap();
+            handoff.placed().await;
+            handoff.serve(&mut dispatcher).unwrap();
+            dispatcher.batch(tail_batch("a", 1)).unwrap();
+            handoff.serve(&mut dispatcher).unwrap();
+            assert_eq!(
+                std::iter::from_fn(|| work.receiver.try_recv().ok()).count(),
+                1,
+                "the row waits until the tail has passed the head"
+            );
+            dispatcher.batch(tail_batch("c", 2)).unwrap();
+            handoff.serve(&mut dispatcher).unwrap();
+        };
+        let (again, ()) = tokio::join!(comparer, feeder);
+        assert!(again.is_empty());
+        let Some(Work::Share(share)) = std::iter::from_fn(|| work.receiver.try_recv().ok()).last() else {
+            panic!("the row must reach the lane")
+        };
+        assert_eq!(share.picks.as_deref(), Some(&[1u32][..]));
+    }
+}

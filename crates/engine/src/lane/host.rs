@@ -1,0 +1,38 @@
+//! Runs each lane on a thread of its own.
+
+use driftless_core::error::Error;
+use driftless_core::source::Fut;
+
+use crate::lane::runner::{Runner, run_on_thread};
+
+/// Runs lanes: each on its own thread or, in a simulation, step by step.
+pub trait Host: Send + Sync {
+    /// Starts a lane. The future completes when the lane ends.
+    fn start(&self, name: String, runner: Runner) -> Fut<'static, ()>;
+}
+
+/// Starts each lane on an operating-system thread. The given runtime drives the lane's I/O.
+#[derive(Debug)]
+pub struct ThreadHost(tokio::runtime::Handle);
+
+impl ThreadHost {
+    /// Creates a host whose lanes use this runtime for their I/O.
+    pub fn new(runtime: tokio::runtime::Handle) -> Self {
+        Self(runtime)
+    }
+}
+
+impl Host for ThreadHost {
+    fn start(&self, name: String, runner: Runner) -> Fut<'static, ()> {
+        let runtime = self.0.clone();
+        let (sender, ended) = tokio::sync::oneshot::channel();
+        let started = std::thread::Builder::new().name(name).spawn(move || {
+            // The receiver is gone only if the session was dropped.
+            drop(sender.send(run_on_thread(runner, &runtime)));
+        });
+        Box::pin(async move {
+            started.map_err(|error| Error::transient("cannot start a lane's thread").because(error))?;
+            ended.await.unwrap_or_else(|_| Err(Error::bug("cannot run a lane: its thread has panicked")))
+        })
+    }
+}

@@ -1,0 +1,52 @@
+//! The queue of work for a lane. It consists of a channel, and a notification that signals new work in the channel.
+//!
+//! An idle lane waits on the channel itself. A lane with a commit in flight waits for the sink's answer and for the
+//! notification, so that it can collect new work meanwhile.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender, TrySendError};
+use driftless_core::error::{Error, Result};
+use tokio::sync::Notify;
+
+use crate::lane::route::Work;
+
+/// The dispatcher's end of the queue.
+#[derive(Debug)]
+pub struct Feeder {
+    sender: Sender<Work>,
+    wakeup: Arc<Notify>,
+}
+
+/// The lane's end of the queue.
+#[derive(Debug)]
+pub struct Inbox {
+    pub(crate) receiver: Receiver<Work>,
+    /// Notified when work may have arrived.
+    pub(crate) wakeup: Arc<Notify>,
+}
+
+/// Creates a queue into a lane, with room for `capacity` pieces of work.
+pub fn inbox(capacity: usize) -> (Feeder, Inbox) {
+    let (sender, receiver) = crossbeam_channel::bounded(capacity);
+    let wakeup = Arc::new(Notify::new());
+    (Feeder { sender, wakeup: Arc::clone(&wakeup) }, Inbox { receiver, wakeup })
+}
+
+impl Feeder {
+    /// Passes work to the lane.
+    ///
+    /// # Errors
+    /// Stopped, if the lane has ended; the lane reports its own error. Bug, if the queue is full: it has room for every
+    /// batch of the pool, plus some marks.
+    pub fn give(&self, work: Work) -> Result<()> {
+        self.sender.try_send(work).map_err(|error| match error {
+            TrySendError::Disconnected(_) => Error::stopped(),
+            TrySendError::Full(_) => {
+                Error::bug("cannot pass work to a lane: its queue is full, although the queue is sized for all batches")
+            }
+        })?;
+        self.wakeup.notify_one();
+        Ok(())
+    }
+}

@@ -1,0 +1,366 @@
+//! Runs one lane: sends its commits to the sink and reports its progress. Each key belongs to one lane, which writes
+//! all changes of that key.
+//!
+//! Each lane has a thread of its own ([`run_on_thread`]). So a busy lane or a blocking sink never delays the runtime
+//! that reads the source. The simulation drives the same [`Runner`] step by step instead.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use crossbeam_channel::TryRecvError;
+use driftless_core::error::{Error, Result};
+use driftless_core::failpoint;
+use driftless_core::model::{Changes, Commit, PartitionId};
+use driftless_core::sink::Writer;
+use driftless_core::source::Fut;
+use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_core::timing::Timing;
+use tokio::sync::{Notify, watch};
+
+use crate::clock::Clock;
+use crate::lane::heartbeat::Heartbeat;
+use crate::lane::inbox::Inbox;
+use crate::lane::patches::{Patches, Staged};
+use crate::lane::progress::Progress;
+use crate::lane::read_ahead::ReadAhead;
+use crate::lane::route::Work;
+use crate::lane::{Action, Lane};
+use crate::report::LaneReport;
+use crate::retry::{self, Reaction};
+
+/// The signals between the lanes of a session and the loop that feeds them.
+#[derive(Clone, Debug)]
+pub struct Signals {
+    /// Notified when a lane has made progress.
+    pub progress: Arc<Notify>,
+    /// Whether the sink is consistent, and whether lanes have read source rows that are newer than the tail.
+    pub read_ahead: ReadAhead,
+    /// Number of changes committed in this session.
+    pub changes: Arc<AtomicU64>,
+    /// Set when the session is over: a lane that is about to retry gives up.
+    pub over: Arc<AtomicBool>,
+    /// Becomes true when the process has to stop.
+    pub stop: watch::Receiver<bool>,
+}
+
+impl Signals {
+    /// Creates the signals of a new session.
+    pub fn new(stop: watch::Receiver<bool>) -> Self {
+        let (progress, changes, over) = (Arc::default(), Arc::default(), Arc::default());
+        Self { progress, read_ahead: ReadAhead::default(), changes, over, stop }
+    }
+
+    fn is_over(&self) -> bool {
+        // ORDERING: Relaxed, a flag that guards no other memory. A lane may see it one check late.
+        self.over.load(Ordering::Relaxed)
+    }
+
+    /// Makes lanes give up their retries.
+    pub fn end(&self) {
+        // ORDERING: Relaxed, see `is_over`.
+        self.over.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the number of changes committed in this session.
+    pub fn committed(&self) -> u64 {
+        // ORDERING: Relaxed, a count for display only.
+        self.changes.load(Ordering::Relaxed)
+    }
+}
+
+/// Waits until `stop` asks the process to stop.
+async fn stopping(stop: &watch::Receiver<bool>) {
+    if stop.clone().wait_for(|stop| *stop).await.is_err() {
+        // The sender is gone, so no stop can be requested any more.
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Runs `work`. If `stop` asks the process to stop first, cancels it and returns the error `Stopped`.
+pub(crate) async fn unless_stopped<T>(
+    stop: &watch::Receiver<bool>,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        biased;
+        () = stopping(stop) => Err(Error::stopped()),
+        done = work => done,
+    }
+}
+
+/// The result of one call of [`Runner::turn`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// The lane has done something; the next turn may find more.
+    Worked,
+    /// The lane has nothing to do before this time, unless work arrives.
+    Idle(Duration),
+}
+
+/// A lane with its writer and its queue.
+pub struct Runner {
+    pub(crate) report: LaneReport,
+    pub(crate) lane: Lane,
+    pub(crate) writer: Box<dyn Writer>,
+    pub(crate) inbox: Inbox,
+    /// The answers to the commits in flight, in order.
+    pub(crate) answers: VecDeque<Fut<'static, ()>>,
+    pub(crate) patches: Patches,
+    pub(crate) staged: Staged,
+    pub(crate) done: Progress,
+    pub(crate) signals: Signals,
+    pub(crate) heartbeat: Heartbeat,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) published: u64,
+    /// The last source transaction that was committed in pieces, identified by the position before it.
+    pub(crate) split: Option<(PartitionId, Vec<u8>)>,
+    pub(crate) timing: Timing,
+}
+
+impl Runner {
+    /// Moves work from the inbox into the lane. Returns false if the inbox is closed.
+    pub fn receive(&mut self) -> bool {
+        receive(&mut self.lane, &self.inbox)
+    }
+
+    /// Does the lane's next action, such as sending a commit.
+    pub async fn turn(&mut self) -> Result<Turn> {
+        self.lane.expect_rows(!self.signals.read_ahead.is_consistent());
+        if !self.answers.is_empty() {
+            // While the sink is busy, send a commit only if it is full. Otherwise let it collect more changes.
+            self.lane.collect(self.clock.now())?;
+            if !self.lane.is_ready() || self.answers.len() >= self.lane.limits.in_flight {
+                self.wait_for_answer(0).await?;
+                return Ok(Turn::Worked);
+            }
+        }
+        let action = self.lane.next(self.clock.now(), self.clock.wall())?;
+        self.report.left_out(&std::mem::take(&mut self.lane.left_out));
+        match action {
+            Action::Commit(commit) => {
+                let commit = self.resolve(commit).await?;
+                if !commit.changes.is_empty() {
+                    failpoint::reach("commit-built");
+                }
+                self.report.sent(&commit);
+                self.answers.push_back(self.writer.commit(commit));
+            }
+            Action::Stage(changes) => {
+                while !self.answers.is_empty() {
+                    self.wait_for_answer(0).await?;
+                }
+                let changes = self.resolve_staged(changes).await?;
+                let stage = self.writer.stage(&changes);
+                let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage);
+                let staged = waiting("the destination to take a part of a large transaction", staged);
+                self.heartbeat.during(staged).await??;
+            }
+            Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0).await?,
+            Action::Wait(until) if self.lane.staged => {
+                self.heartbeat.send_if_due().await;
+                return Ok(Turn::Idle(until.min(self.heartbeat.due())));
+            }
+            Action::Wait(until) => {
+                if let Some(seq) = self.lane.idle_seq() {
+                    self.publish(seq);
+                }
+                return Ok(Turn::Idle(until));
+            }
+        }
+        Ok(Turn::Worked)
+    }
+
+    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`Patches`].
+    async fn resolve(&mut self, commit: Arc<Commit>) -> Result<Arc<Commit>> {
+        if self.signals.read_ahead.is_consistent() || !Patches::any(&commit.changes) {
+            self.staged.clear();
+            return Ok(commit);
+        }
+        while !self.answers.is_empty() {
+            self.wait_for_answer(1).await?;
+        }
+        let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
+        let changes = self.heartbeat.during(unless_stopped(&self.signals.stop, changes)).await?;
+        self.staged.clear();
+        let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
+        let resolved = Arc::new(Commit { number, changes, forget, upto });
+        self.lane.resolved(Arc::clone(&resolved));
+        Ok(resolved)
+    }
+
+    /// While the sink is not consistent, completes the patches in a piece of a large source transaction; see
+    /// [`Patches`]. All earlier changes are already committed or staged.
+    async fn resolve_staged(&mut self, mut changes: Arc<Changes>) -> Result<Arc<Changes>> {
+        if self.signals.read_ahead.is_consistent() {
+            return Ok(changes);
+        }
+        if Patches::any(&changes) {
+            let resolved = self.patches.resolve(&changes, &self.staged, &self.signals.read_ahead);
+            let resolved = self.heartbeat.during(unless_stopped(&self.signals.stop, resolved)).await?;
+            changes = Arc::new(resolved);
+        }
+        self.staged.note(&changes);
+        Ok(changes)
+    }
+
+    /// Waits for the answer to the oldest commit in flight. After a transient failure, resends the commits in flight
+    /// unchanged. `unsent` is how many of the newest commits were built but never sent; the retry skips them.
+    async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
+        let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
+        while let Some(answer) = self.answers.pop_front() {
+            let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
+            let answer = waiting("the destination to take a commit", answer);
+            let answer = self.heartbeat.during(answer);
+            let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace).await
+            else {
+                return Err(self.give_up());
+            };
+            let Err(error) = answer? else {
+                self.landed();
+                return Ok(());
+            };
+            let Reaction::Retry(pause) = retry::of_commit(error.fault(), attempt, self.timing.periods.retry) else {
+                return Err(error);
+            };
+            attempt += 1;
+            refused = refused.or_else(|| Some(self.clock.now()));
+            self.report.refused(&error, attempt, pause);
+            // Send the later commits again, too. If the sink has already applied one of them, it reports success.
+            self.answers.clear();
+            if self.signals.is_over() {
+                return Err(error);
+            }
+            let pause = self.heartbeat.during(self.clock.sleep(pause));
+            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused, grace).await.is_none() {
+                return Err(self.give_up());
+            }
+            if self.signals.is_over() {
+                return Err(error);
+            }
+            let sent = self.lane.in_flight().len() - unsent;
+            let again: Vec<_> = self.lane.in_flight().take(sent).map(Arc::clone).collect();
+            self.answers.extend(again.into_iter().map(|commit| self.writer.commit(commit)));
+        }
+        Ok(())
+    }
+
+    /// Reports that the lane stops although the sink has not confirmed its last commits, and returns `Stopped`. The
+    /// next process reads the changes of those commits again.
+    fn give_up(&self) -> Error {
+        self.report.gave_up();
+        Error::stopped()
+    }
+
+    fn landed(&mut self) {
+        let now = self.clock.now();
+        self.heartbeat.landed();
+        if let Some(commit) = self.lane.in_flight().next() {
+            if !commit.changes.is_empty() {
+                failpoint::reach("commit-landed");
+            }
+            self.report.landed(commit);
+            for (partition, at) in commit.upto.iter().filter(|(name, at)| at.ordinal() > 0 && !name.is_engine()) {
+                let of = (partition.clone(), at.boundary().unwrap_or_default().to_vec());
+                // Report each transaction only once, not for each of its pieces.
+                if self.split.as_ref() != Some(&of) {
+                    self.report.split(partition, at);
+                    self.split = Some(of);
+                }
+            }
+            // ORDERING: Relaxed, a count for display only.
+            self.signals.changes.fetch_add(commit.changes.len() as u64, Ordering::Relaxed);
+        }
+        let seq = self.lane.landed(now);
+        self.publish(seq);
+    }
+
+    fn publish(&mut self, seq: u64) {
+        if seq > self.published {
+            self.published = seq;
+            self.done.publish(seq);
+            self.signals.progress.notify_one();
+        }
+    }
+
+    /// Commits all work that the lane has received, except the beginning of an open source transaction.
+    pub async fn drain(&mut self) -> Result<()> {
+        self.lane.push(Work::Flush);
+        while self.turn().await? == Turn::Worked {
+            if self.is_over() {
+                return Err(Error::stopped());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the session is over, so that commits in flight no longer matter.
+    pub fn is_over(&self) -> bool {
+        self.signals.is_over()
+    }
+}
+
+/// Moves work from the inbox into the lane. Returns false if the inbox is closed.
+fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
+    loop {
+        match inbox.receiver.try_recv() {
+            Ok(work) => lane.push(work),
+            Err(TryRecvError::Empty) => return true,
+            Err(TryRecvError::Disconnected) => return false,
+        }
+    }
+}
+
+/// Collects arriving work for the next commit until the sink answers.
+async fn collect_while(lane: &mut Lane, inbox: &Inbox, clock: &dyn Clock, mut call: Fut<'_, ()>) -> Result<Result<()>> {
+    loop {
+        receive(lane, inbox);
+        lane.collect(clock.now())?;
+        tokio::select! {
+            biased;
+            answer = &mut call => return Ok(answer),
+            () = inbox.wakeup.notified() => {}
+        }
+    }
+}
+
+/// Awaits `work`, but limits how long a failing sink can delay a stop. `refused` is when the sink first refused the
+/// commit, if ever. Returns `None` if the process must stop and `grace` has passed since that refusal.
+async fn unless_stop_times_out<T>(
+    work: impl Future<Output = T>,
+    signals: &Signals,
+    clock: &dyn Clock,
+    refused: Option<Duration>,
+    grace: Duration,
+) -> Option<T> {
+    let timeout = async {
+        let Some(refused) = refused else { return std::future::pending().await };
+        stopping(&signals.stop).await;
+        clock.sleep((refused + grace).saturating_sub(clock.now())).await;
+    };
+    tokio::select! {
+        biased;
+        done = work => Some(done),
+        () = timeout => None,
+    }
+}
+
+/// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
+pub fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
+    let stream: Arc<str> = runner.report.stream.as_str().into();
+    loop {
+        let fed = runner.receive();
+        if runner.is_over() {
+            return Err(Error::stopped());
+        }
+        if !fed {
+            return runtime.block_on(of_stream(stream, runner.drain()));
+        }
+        let Turn::Idle(until) = runtime.block_on(of_stream(Arc::clone(&stream), runner.turn()))? else { continue };
+        let pause = until.saturating_sub(runner.clock.now()).max(Duration::from_millis(1));
+        if let Ok(work) = runner.inbox.receiver.recv_timeout(pause) {
+            runner.lane.push(work);
+        }
+    }
+}

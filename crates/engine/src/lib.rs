@@ -1,0 +1,31 @@
+//! The engine: replicates one source to one sink, whatever their backends.
+//!
+//! ```text
+//! supervisor ─▶ session ─▶ phase ─▶ flow ─▶ lane
+//! ```
+//! The supervisor repeats sessions. A session claims the lanes and runs the phases: the first copy, then following the
+//! source, with a resync after a gap. `flow` passes changes to the lanes, and each lane commits them to the sink.
+//! Imports follow these arrows.
+//!
+//! - A *lane* writes the changes of its share of the keys, one commit after the other.
+//! - The *frontier* is the checkpoint that all lanes have passed.
+//! - A *walk* reads one store from end to end, in ranges of keys.
+//! - A *mark* is an entry that the engine adds to a checkpoint, such as "the first copy is complete".
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
+
+pub mod claimed_lanes;
+pub mod clock;
+pub mod diff;
+pub mod flow;
+pub mod lane;
+pub mod phase;
+pub mod pipeline;
+pub mod plan;
+pub mod preflight;
+pub mod report;
+pub mod retry;
+mod session;
+pub mod standby;
+pub mod status;
+mod supervisor;

@@ -1,0 +1,230 @@
+//! Copies a source once, without following its changes. Copies every row, then removes from the destination the rows
+//! that the source does not have.
+//!
+//! The source only has to be readable. If it offers a frozen view, the copy has exactly the state of that view. After
+//! an interruption, the next run finishes the copy. Then it compares both sides, because the rows that were copied
+//! earlier may be outdated.
+
+use std::sync::Arc;
+
+use driftless_core::convert::Converter;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, Position, StreamMark, WalkId};
+use driftless_core::pages::Pages;
+use driftless_core::store::Store;
+use driftless_core::telemetry::waits::waiting;
+
+use crate::claimed_lanes::{ClaimedLanes, Event, PREPARE, SETTLE, TABLES};
+use crate::diff::key_digest::KeyDigest;
+use crate::diff::tally::Tally;
+use crate::flow::resync_handoff::Handoff;
+use crate::phase::resync::{Comparer, OnPage, all_ranges};
+use crate::phase::snapshot;
+use crate::pipeline::Pipeline;
+use crate::status::State;
+use crate::{plan, preflight, report};
+
+/// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The result of copying a source once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Copied {
+    /// Items of the source that are now in the destination.
+    pub items: u64,
+    /// Bytes of the keys and bodies of `items`.
+    pub bytes: u64,
+    /// Items that were written. Excludes items that the destination already had with the same contents.
+    pub written: u64,
+    /// Items left out because they had expired.
+    pub skipped_expired: u64,
+    /// Items that the configured filter left out, or whose key begins with `.locks/`.
+    pub skipped_excluded: u64,
+    /// Items left out because the destination cannot hold them.
+    pub skipped_unstorable: u64,
+    /// Items removed from the destination because the source does not have them.
+    pub removed: u64,
+    /// Items that only the destination has and that were kept (`force` without `prune`).
+    pub kept: u64,
+    /// Digest of the keys that the destination now has, without items that expire.
+    keys: KeyDigest,
+}
+
+/// Copies everything once.
+pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Copied> {
+    let pipeline = claimed.pipeline;
+    claimed.set_state(State::Snapshot, "copying");
+    let newest = plan::newest_clone(lanes);
+    let (last, mark) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
+    let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);
+    if !resumes {
+        pipeline.source_store.begin().await?;
+    }
+    let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
+    let is_seeded = !resumes && preflight::is_seeded(pipeline).await?;
+    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&StreamMark::Loaded.id()));
+    let first = !has_copy && !claimed.foreign && !is_seeded;
+    // Check that the source is the copied one. With `force`, skip the check until the first copy is complete.
+    if has_copy || ((resumes || is_seeded) && !claimed.foreign) {
+        preflight::refuse_empty_or_other_source(pipeline).await?;
+    }
+    if has_copy && !resumes {
+        refuse_added_items(claimed, lanes, true).await?;
+    }
+    waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+    let (store, one_moment) = snapshot::view(pipeline).await?;
+    pipeline.demote(false).await?;
+    let walk = if resumes { last } else { begin(claimed, lanes, newest + 1, is_seeded).await? };
+    // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
+    let compares_all = resumes || is_seeded;
+    let mut copied = Copied::default();
+    let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
+    snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await?;
+    let loaded = copied.items;
+    copied.written = loaded;
+    waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
+    // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
+    // cannot differ.
+    if !(one_moment && first && !resumes) {
+        if compares_all {
+            copied = Copied::default();
+        }
+        let mut on_page = |page: &Batch| count(converter, now, page, &mut copied);
+        let keep_extra = claimed.foreign && !pipeline.settings.prune;
+        let (tally, keys) = compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
+        copied.written = loaded + tally.missing + tally.different;
+        copied.removed = tally.extra - tally.kept;
+        copied.kept = tally.kept;
+        copied.keys = keys;
+        pipeline.sink.settle(&tables).await?;
+    }
+    let marks = [StreamMark::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
+    snapshot::finish(claimed, walk, &marks).await?;
+    claimed.drain().await?;
+    Ok(copied)
+}
+
+fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copied) -> Result<()> {
+    copied.skipped_excluded += page.forgotten();
+    copied.keys.add(page, converter, false)?;
+    for row in page.rows().filter(|row| !row.table.is_pseudo()) {
+        if converter.left_out(row)?.is_some() {
+            copied.skipped_unstorable += 1;
+        } else if converter.expired(row, false, now)? {
+            copied.skipped_expired += 1;
+        } else {
+            copied.items += 1;
+            copied.bytes += (row.key.len() + row.body.len()) as u64;
+        }
+    }
+    Ok(())
+}
+
+/// Begins a new copy: records its ranges in every lane's checkpoint, before the first page is read. `is_seeded` means
+/// that the destination already holds an older state of the source. Then no ranges are needed, because a later
+/// comparison writes the differences.
+async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
+    let walk = WalkId::Clone(number);
+    let mut upto = vec![(walk.id(), Position::Start)];
+    upto.extend(preflight::mark(claimed.pipeline).await?);
+    let count = claimed.pipeline.settings.parallel.clamp(1, 64);
+    let ranges = if is_seeded { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
+    upto.extend(snapshot::range_marks(walk, &ranges));
+    // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
+    // at a new head and resyncs.
+    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
+    Ok(walk)
+}
+
+/// Compares the sink with the source. If `compares_all` is set, first writes the rows that are missing or different.
+/// Then removes the rows that only the sink has, unless `keep_extra` is set. No tail runs, so these writes cannot
+/// overwrite a newer change. Returns the counts, and the digest of the keys that both sides have.
+async fn compare(
+    claimed: &mut ClaimedLanes<'_>,
+    store: &Arc<dyn Store>,
+    compares_all: bool,
+    keep_extra: bool,
+    on_page: &mut OnPage<'_>,
+) -> Result<(Tally, KeyDigest)> {
+    let pipeline = claimed.pipeline;
+    let handoff = Handoff::default();
+    let comparer = Comparer::new(claimed, &handoff);
+    let mut comparer = Comparer { source: Arc::clone(store), live: false, keep_extra, ..comparer };
+    let work = async {
+        if compares_all {
+            comparer.walk_source(None, all_ranges(store.as_ref()).await?, on_page).await?;
+        }
+        comparer.walk_sink(None, all_ranges(pipeline.sink_store.as_ref()).await?).await?;
+        Ok((comparer.tally, comparer.common))
+    };
+    let mut work = std::pin::pin!(work);
+    let (tally, common) = loop {
+        claimed.dispatcher.advance();
+        handoff.serve(&mut claimed.dispatcher)?;
+        claimed.tick();
+        let came = async {
+            tokio::select! {
+                biased;
+                tally = &mut work => tally.map(Some),
+                () = handoff.placed() => Ok(None),
+            }
+        };
+        if let Event::Ready(Some(tally)) = claimed.event(came).await? {
+            break tally;
+        }
+    };
+    report::compared(pipeline.settings.stream.as_str(), &tally);
+    claimed.flush().await?;
+    Ok((tally, common))
+}
+
+/// Fails if this copy would remove items that another program has added since the last `clone`. If both `may_keep` and
+/// `force` are set, succeeds instead, and the copy keeps those items.
+pub(crate) async fn refuse_added_items(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    may_keep: bool,
+) -> Result<()> {
+    let pipeline = claimed.pipeline;
+    let (settings, extent) = (&pipeline.settings, &pipeline.settings.scope.extent);
+    let may_remove = settings.starts_with_diff || settings.prune || pipeline.may_replace_copy();
+    if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::has_key_digest(lanes, extent) {
+        return Ok(());
+    }
+    let keys = keys(pipeline).await?;
+    let mark = plan::cloned(extent, &keys);
+    if lanes.iter().any(|lane| lane.names(&mark)) {
+        return Ok(());
+    }
+    let store = Arc::clone(&pipeline.source_store);
+    let (tally, _) = compare(claimed, &store, false, true, &mut |_| Ok(())).await?;
+    if tally.extra > 0 && settings.force && may_keep {
+        claimed.foreign = true;
+    } else if tally.extra > 0 {
+        return Err(Error::config(format!(
+            "cannot update the copy of {}: another program has changed the copy since the last `clone`, and the copy \
+             has {} items that the source does not have; driftless changed nothing; remove these items with \
+             `--replace-copy`, or keep them with `force: true`{}",
+            settings.stream,
+            tally.extra,
+            if may_keep { "" } else { " and another `name`" }
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the digest of the sink's keys, for the tables that the source has.
+async fn keys(pipeline: &Pipeline) -> Result<KeyDigest> {
+    let tables = pipeline.source_store.tables().await?;
+    let (store, mut keys) = (pipeline.sink_store.as_ref(), KeyDigest::default());
+    for range in store.ranges(1).await? {
+        if !tables.iter().any(|table| table.name == range.table.name) {
+            continue;
+        }
+        let mut pages = Pages::new(store, &range, PAGE_BYTES);
+        while let Some(page) = pages.next().await? {
+            keys.add(&page, pipeline.converter.as_ref(), true)?;
+        }
+    }
+    Ok(keys)
+}

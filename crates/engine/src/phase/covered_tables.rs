@@ -1,0 +1,196 @@
+//! Tracks which tables the copy covers. Needed for sources that stream only selected tables, as PostgreSQL does with a
+//! publication.
+//!
+//! If an operator adds a table to the stream, or drops and recreates a table, the stream delivers the table's new
+//! changes but not its existing rows. If a table leaves the stream for a while, the changes of that period are lost.
+//!
+//! So driftless writes a mark for every covered table into the checkpoint of every lane. It compares the marks with the
+//! source at each start, and regularly while the stream runs. If the copy lacks rows or changes that the stream will
+//! not deliver, this is a gap.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark, Table};
+use driftless_core::store::{Stamp, Store};
+
+use crate::claimed_lanes::ClaimedLanes;
+use crate::pipeline::Pipeline;
+
+/// The name and the stamp of each table in the stream.
+type StreamedTables = Vec<(String, Stamp)>;
+
+/// Returns the tables that have a [`Stamp`], and so need a mark. Some sources have no stamps.
+fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
+    tables.iter().filter_map(|table| Some((table.name.clone(), store.stamp(table)?))).collect()
+}
+
+/// Returns the checkpoint marks that record which tables the copy covers. The lanes commit them with the pin.
+pub(crate) fn marks(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
+    all_marks(&streamed(store, tables))
+}
+
+fn all_marks(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
+    let first = (!streamed.is_empty()).then(|| (StreamMark::Table("").id(), Position::End));
+    first.into_iter().chain(streamed.iter().map(|(_, stamp)| mark(stamp))).collect()
+}
+
+fn mark(stamp: &Stamp) -> (PartitionId, Position) {
+    let fingerprint = if stamp.fingerprint.is_empty() { Position::End } else { Position::at(&stamp.fingerprint) };
+    (StreamMark::Table(&stamp.id).id(), fingerprint)
+}
+
+/// Returns whether the stream has delivered every change of a table since the table was copied. `mark` holds the
+/// table's fingerprint from the checkpoint, and `stamp` describes the table now.
+fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
+    match mark.boundary() {
+        // An earlier release wrote no fingerprint.
+        None => true,
+        Some([]) => false,
+        Some(before) => str::from_utf8(before).is_ok_and(|before| (stamp.is_continuous)(before, &stamp.fingerprint)),
+    }
+}
+
+/// Checks that a resumed copy covers all tables in the stream, and that the sink has not lost any of them.
+///
+/// # Errors
+/// PositionLost, if the copy or the sink lacks rows.
+pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
+    let mut upto = missing_marks(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
+    let lost = claimed.pipeline.sink.lost(tables).await?;
+    if !lost.is_empty() {
+        // Record the loss first. The sink is about to create these tables again, and after a crash the next session
+        // would not notice that they are empty.
+        upto = vec![(StreamMark::Replaced.id(), Position::End)];
+    }
+    if let Some(seq) = replace_marks(claimed, &upto)? {
+        claimed.wait_until_durable(seq).await?;
+    }
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(Error::position_lost(format!(
+        "cannot continue the copy: data is missing in these tables: {}; each was dropped in the destination, was \
+         renamed at the source, or lacks the values of a new column; driftless resyncs the copy automatically",
+        lost.join(", ")
+    )))
+}
+
+/// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table marks (`is_marked`
+/// is false), there is nothing to check, and this function never returns.
+pub(crate) async fn read_after_pause(pipeline: &Pipeline, is_marked: bool) -> Result<Vec<Arc<Table>>> {
+    if !is_marked {
+        std::future::pending::<()>().await;
+    }
+    pipeline.clock.sleep(pipeline.settings.timing.periods.tables).await;
+    pipeline.source_store.tables().await
+}
+
+/// Checks, while the stream runs, that the copy still covers the source's tables. Only the second failure in a row is
+/// an error; `failed_before` remembers the first. The reason: some sources check their tables themselves. Such a source
+/// should report the gap first, because then the journal records the gap, too.
+///
+/// # Errors
+/// PositionLost, if the copy lacks changes that the stream will not deliver.
+pub(crate) fn recheck(
+    claimed: &mut ClaimedLanes<'_>,
+    tables: Result<Vec<Arc<Table>>>,
+    failed_before: &mut bool,
+) -> Result<()> {
+    // Ignore the error: the stream itself detects a source that does not answer.
+    let Ok(tables) = tables else { return Ok(()) };
+    let streamed = streamed(claimed.pipeline.source_store.as_ref(), &tables);
+    let upto = match missing_marks(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
+        Err(_) if !std::mem::replace(failed_before, true) => return Ok(()),
+        upto => upto?,
+    };
+    *failed_before = false;
+    // Write no mark within a source transaction: it would commit the first half of that transaction.
+    if !claimed.dispatcher.is_open() {
+        replace_marks(claimed, &upto)?;
+    }
+    Ok(())
+}
+
+/// Writes the marks in `upto` into every lane's checkpoint, replacing marks of the same name. Returns the sequence
+/// number to wait for, or `None` if `upto` is empty.
+fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
+    let old: Vec<PartitionId> = upto.iter().map(|(mark, _)| mark.clone()).collect();
+    if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
+}
+
+/// Returns the table marks to write: those that are missing or outdated in any lane. Earlier releases wrote no table
+/// marks, so for their copies this returns the marks of all tables. Fails if the copy lacks changes.
+fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
+    if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
+        return Ok(all_marks(streamed));
+    }
+    let lacks_changes =
+        |stamp: &Stamp| lanes.iter().any(|lane| !has_all_changes(lane.get(&StreamMark::Table(&stamp.id).id()), stamp));
+    let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
+    let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
+    if names.is_empty() {
+        let marks = streamed.iter().map(|(_, stamp)| mark(stamp));
+        return Ok(marks.filter(|(mark, at)| lanes.iter().any(|lane| lane.get(mark) != at)).collect());
+    }
+    Err(Error::position_lost(format!(
+        "cannot continue the copy: row changes are missing for {}; at the source, each such table was newly created, \
+         was altered, or was removed from the publication and added back; driftless resyncs the copy automatically",
+        names.join(", ")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::error::Fault;
+    use driftless_core::model::WalkId;
+
+    use super::*;
+
+    fn stamp(id: &str, fingerprint: &str) -> Stamp {
+        Stamp { id: id.into(), fingerprint: fingerprint.into(), is_continuous: |before, now| now.starts_with(before) }
+    }
+
+    fn tables(ids: &[&str]) -> StreamedTables {
+        ids.iter().map(|id| (format!("public.t{id}"), stamp(id, ""))).collect()
+    }
+
+    fn pinned(ids: &[&str]) -> Checkpoint {
+        all_marks(&tables(ids)).into_iter().collect()
+    }
+
+    #[test]
+    fn table_added_without_a_pin_is_a_gap() {
+        let lanes = [pinned(&["1", "2"]), pinned(&["1", "2"])];
+        assert_eq!(missing_marks(&lanes, &tables(&["2", "1"])).unwrap(), []);
+        assert_eq!(missing_marks(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
+        let error = missing_marks(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
+        assert!(error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"), "{error}");
+        let anew = vec![(String::new(), stamp("9", ""))];
+        assert_eq!(missing_marks(&[pinned(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
+    }
+
+    #[test]
+    fn tables_pinned_by_an_earlier_release_are_recorded_as_complete() {
+        let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
+        let upto = missing_marks(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
+        assert_eq!(upto, [(StreamMark::Table("").id(), Position::End), (StreamMark::Table("1").id(), Position::End)]);
+        assert_eq!(missing_marks(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
+        let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
+        let upto = missing_marks(&[pinned(&["1"])], &now).unwrap();
+        assert_eq!(
+            upto,
+            [(StreamMark::Table("1").id(), Position::at("a"))],
+            "an earlier release wrote no fingerprints"
+        );
+    }
+
+    #[test]
+    fn only_a_table_altered_outside_the_stream_is_a_gap() {
+        let of = |fingerprint| vec![("public.t".to_owned(), stamp("1", fingerprint))];
+        let lanes = [all_marks(&of("a")).into_iter().collect::<Checkpoint>()];
+        assert_eq!(missing_marks(&lanes, &of("a")).unwrap(), []);
+        assert_eq!(missing_marks(&lanes, &of("ab")).unwrap(), [(StreamMark::Table("1").id(), Position::at("ab"))]);
+        assert_eq!(missing_marks(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
+    }
+}

@@ -1,0 +1,384 @@
+//! Follows the source after the first copy. Passes the batches of the source's stream, the *tail*, to the lanes. Tells
+//! the tail the *frontier*, the checkpoint that all lanes have passed, so that the source may forget older changes.
+//! Runs a resync or a repair at the same time.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint, Position, StreamMark, Table, WalkId};
+use driftless_core::source::{Fut, Tail};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::claimed_lanes::{ClaimedLanes, Event};
+use crate::diff::tally::Tally;
+use crate::flow::resync_handoff::Handoff;
+use crate::phase::resync::Comparer;
+use crate::phase::{covered_tables, snapshot};
+use crate::pipeline::{Pipeline, RepairRequest};
+use crate::plan::{self, Plan};
+use crate::status::State;
+use crate::{preflight, report};
+
+/// How close the sink is to being consistent.
+enum Consistency {
+    /// The walks of a resync are running.
+    Walking { generation: u64 },
+    /// The scans are finished. Next, the loop must request the source's head, and wait until the lanes reach it.
+    NeedsHead,
+    /// The sink becomes consistent when the frontier covers this head.
+    Until(Checkpoint),
+    /// The sink is consistent, and the dispatch with this number records that; `None` if an earlier session has. Until
+    /// the record is durable, a process that starts without the source would not know, so no status may say it yet.
+    Recording(Option<u64>),
+    /// The sink is consistent.
+    Done,
+}
+
+/// The event that ended a wait.
+enum Wakeup {
+    Batch(Batch),
+    Compared(Result<Tally>),
+    /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, or the source's
+    /// head in `SideTasks::answer`.
+    Noted,
+    /// The result of building the sink's deferred keys and indexes.
+    Built(Result<()>),
+    Repair(Option<RepairRequest>),
+    /// The source's current tables.
+    Tables(Result<Vec<Arc<Table>>>),
+}
+
+/// The tasks that run beside the tail.
+struct SideTasks<'p> {
+    handoff: &'p Handoff,
+    /// The running walk of a resync or repair.
+    comparer: Option<Fut<'p, Tally>>,
+    /// The channel to the operator who requested a repair; `None` for a resync.
+    requester: Option<RepairRequest>,
+    /// The pending request for the head that [`Consistency::NeedsHead`] waits for.
+    target: Option<Fut<'p, Checkpoint>>,
+    /// The source's answer to the request in `target`.
+    answer: Option<Result<Checkpoint>>,
+    /// The running build of the sink's deferred keys and indexes, which need a consistent copy.
+    building: Option<Fut<'p, ()>>,
+    /// The next check of the source's tables.
+    tables: Fut<'p, Vec<Arc<Table>>>,
+    /// Whether the last check found a table whose changes the stream may have missed.
+    tables_check_failed: bool,
+    consistency: Consistency,
+}
+
+/// Follows the source's open stream `tail` until an error occurs. Sets `made_progress` once the sink is consistent.
+pub(crate) async fn run(
+    claimed: &mut ClaimedLanes<'_>,
+    tail: &mut dyn Tail,
+    plan: Plan,
+    tables: &[Arc<Table>],
+    repairs: &mut mpsc::Receiver<RepairRequest>,
+    made_progress: &mut bool,
+) -> Result<Infallible> {
+    claimed.opened();
+    // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
+    // Ignore the request if the operator has left.
+    let requester = if plan == Plan::Follow { repairs.try_recv().ok() } else { None };
+    let requester = requester.filter(|requester| !requester.is_closed());
+    let plan = if requester.is_some() { resync_first(claimed).await? } else { plan };
+    let handoff = Handoff::default();
+    let mut tasks = SideTasks::new(claimed, &handoff, &plan, requester);
+    loop {
+        advance_and_release(claimed, tail, &handoff).await?;
+        // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
+        // still list them.
+        if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
+            forget_ended(claimed)?;
+        }
+        tasks.request_needed_head(claimed);
+        record_consistent(claimed, &mut tasks.consistency)?;
+        if declare_consistent(claimed, &mut tasks.consistency) {
+            *made_progress = true;
+            tasks.building = Some(claimed.pipeline.sink.settle(tables));
+        }
+        publish_state(claimed, &tasks.consistency);
+        if let Some(change) = lane_count_restart(claimed, &tasks) {
+            return drain_and_fail(claimed, tasks, change).await;
+        }
+        let event = match tasks.event(claimed, tail, repairs).await {
+            // Write the received changes into the sink before the session ends. A source that is gone cannot send them
+            // again. If a person must alter the sink's tables, these changes would not fit afterwards.
+            Err(error) if error.fault().is_recoverable() || error.fault() == Fault::Config => {
+                return drain_and_fail(claimed, tasks, error).await;
+            }
+            event => event?,
+        };
+        match event {
+            Event::Ready(wakeup) => tasks.handle(claimed, wakeup)?,
+            Event::Poll => {}
+        }
+    }
+}
+
+/// Lets the lanes write the changes that they have, then returns `error`.
+async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Infallible> {
+    drop(tasks);
+    claimed.drain().await?;
+    Err(error)
+}
+
+impl<'p> SideTasks<'p> {
+    /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
+    fn new(claimed: &ClaimedLanes<'p>, handoff: &'p Handoff, plan: &Plan, requester: Option<RepairRequest>) -> Self {
+        let frontier = claimed.dispatcher.frontier().checkpoint();
+        let is_marked = frontier.names(&StreamMark::Table("").id());
+        let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
+        let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
+            let (state, reason) = State::of_resync(generation);
+            claimed.set_state(state, reason);
+            let resync: Fut<'p, Tally> = Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
+            (Some(resync), Consistency::Walking { generation })
+        } else {
+            publish_state(claimed, &Consistency::NeedsHead);
+            (None, Consistency::NeedsHead)
+        };
+        Self {
+            handoff,
+            comparer,
+            requester,
+            target: None,
+            answer: None,
+            building: None,
+            tables,
+            tables_check_failed: false,
+            consistency,
+        }
+    }
+
+    /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
+    async fn next(&mut self, tail: &mut dyn Tail, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<Wakeup> {
+        let may_ask = self.requester.is_none() && !matches!(self.consistency, Consistency::Walking { .. });
+        tokio::select! {
+            biased;
+            tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
+            () = self.handoff.placed() => Ok(Wakeup::Noted),
+            head = wait(&mut self.target) => {
+                (self.target, self.answer) = (None, Some(head));
+                Ok(Wakeup::Noted)
+            }
+            built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
+            tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
+            batch = tail.next() => Ok(Wakeup::Batch(batch?)),
+            request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
+        }
+    }
+
+    /// Requests the source's head, if [`Consistency::NeedsHead`] waits for it and no request is pending.
+    fn request_needed_head(&mut self, claimed: &ClaimedLanes<'p>) {
+        if matches!(self.consistency, Consistency::NeedsHead) && self.target.is_none() {
+            claimed.signals.read_ahead.clear();
+            self.target = Some(Box::pin(request_head(claimed.pipeline)));
+        }
+    }
+
+    /// Waits for an event that the loop must handle.
+    async fn event(
+        &mut self,
+        claimed: &mut ClaimedLanes<'_>,
+        tail: &mut dyn Tail,
+        repairs: &mut mpsc::Receiver<RepairRequest>,
+    ) -> Result<Event<Wakeup>> {
+        let event = claimed.event(self.next(tail, repairs)).await?;
+        if let Some(head) = self.answer.take()
+            && let Some(head) = claimed.unless_busy(head)?
+        {
+            self.consistency = Consistency::Until(head.tail());
+        }
+        Ok(event)
+    }
+
+    fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<()> {
+        match wakeup {
+            Wakeup::Batch(batch) => claimed.dispatcher.batch(batch)?,
+            Wakeup::Noted => {}
+            Wakeup::Tables(tables) => {
+                covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;
+                self.tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, true));
+            }
+            Wakeup::Built(built) => {
+                self.building = None;
+                // If the sink cannot build its keys and indexes now, the next start tries again.
+                built.or_else(|error| if error.fault().is_transient() { Ok(()) } else { Err(error) })?;
+            }
+            Wakeup::Compared(tally) => {
+                self.comparer = None;
+                let requester = self.requester.take();
+                if let Consistency::Walking { generation } = self.consistency {
+                    finish_resync(claimed, generation, tally, requester)?;
+                    self.consistency = Consistency::NeedsHead;
+                } else if let Some(requester) = requester {
+                    if let Ok(tally) = &tally {
+                        report_comparison(claimed, tally);
+                    }
+                    // The operator may have left; the repair itself is done.
+                    drop(requester.send(tally));
+                }
+            }
+            Wakeup::Repair(Some(request)) => {
+                self.requester = Some(request);
+                self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair()));
+            }
+            // The channel is closed, so each read would return at once. Store a dummy request, because the loop does
+            // not read the channel while `requester` holds one.
+            Wakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
+        }
+        Ok(())
+    }
+}
+
+/// Requests the source's head. If the source does not answer, pauses before returning the error.
+async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
+    let head = pipeline.source.head().await;
+    if head.as_ref().is_err_and(|error| error.fault().is_recoverable()) {
+        pipeline.clock.sleep(pipeline.settings.timing.periods.tick).await;
+    }
+    head
+}
+
+/// Does the work between two waits: advances the frontier, and lets the source forget older changes.
+async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Handoff) -> Result<()> {
+    let moved = claimed.dispatcher.advance();
+    handoff.serve(&mut claimed.dispatcher)?;
+    claimed.tick();
+    if moved {
+        tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
+    }
+    Ok(())
+}
+
+/// Turns a requested repair into a resync. Call it before the lanes get any change. A plain repair is not enough: the
+/// stream may begin with a patch for a row that the sink lacks. A lane may read that row from the source only while the
+/// sink counts as not consistent, as it does during a resync.
+///
+/// The checkpoint records the resync as a new generation, without a new pin. So after a crash, the next session
+/// finishes the resync before it counts the sink as consistent.
+async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
+    let pipeline = claimed.pipeline;
+    preflight::refuse_empty_or_other_source(pipeline).await?;
+    let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
+    let generation = last + 1;
+    let (state, reason) = State::of_resync(generation);
+    claimed.set_state(state, reason);
+    claimed.signals.read_ahead.set_consistent(false);
+    report::consistency(pipeline.settings.stream.as_str(), false);
+    let walk = WalkId::Snapshot(generation);
+    let mut upto = vec![(walk.id(), Position::Start), (WalkId::Sweep(generation).id(), Position::Start)];
+    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(1).await?));
+    let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), StreamMark::Settled(last).id()];
+    claimed.mark(&forget, &upto).await?;
+    Ok(Plan::Resync { generation })
+}
+
+/// If the configured number of lanes differs from the claimed number, returns an error that restarts the session. While
+/// the sink is not consistent, always returns `None`. The caller must drain all lanes before the restart; otherwise the
+/// next session cannot change the number.
+fn lane_count_restart(claimed: &ClaimedLanes<'_>, tasks: &SideTasks<'_>) -> Option<Error> {
+    let (has, wanted) = (claimed.lanes.len(), usize::from(claimed.pipeline.settings.scope.lanes));
+    let is_done = matches!(tasks.consistency, Consistency::Done) && tasks.comparer.is_none();
+    let is_time = has != wanted && is_done && !claimed.dispatcher.is_open();
+    is_time.then(|| Error::transient(format!("restarting with {wanted} lanes (was {has})")))
+}
+
+/// Takes the next step, if any, to remove ended partitions from the lanes' checkpoints.
+fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
+    if claimed.dispatcher.is_open() {
+        return Ok(());
+    }
+    let (frontier, routed) = (claimed.dispatcher.frontier().checkpoint(), claimed.dispatcher.routed());
+    let ended = &claimed.ended;
+    let step = claimed.pipeline.status.update(|status| ended.next(frontier, routed, &status.head));
+    step.map_or(Ok(()), |step| claimed.dispatcher.mark(&step.forget, &step.upto).map(drop))
+}
+
+/// Reports a finished comparison and its repairs.
+fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
+    report::compared(claimed.pipeline.settings.stream.as_str(), tally);
+    claimed.pipeline.status.update(|status| status.repaired += tally.repaired());
+}
+
+/// Reports the result of a resync's comparison. If an operator has requested the resync as a repair, also sends the
+/// result to `requester`. If the comparison has failed, returns the error; the next session resumes the comparison.
+fn finish_resync(
+    claimed: &ClaimedLanes<'_>,
+    generation: u64,
+    tally: Result<Tally>,
+    requester: Option<RepairRequest>,
+) -> Result<()> {
+    if let Some(requester) = requester {
+        // The operator may have left.
+        drop(requester.send(tally.as_ref().copied().map_err(|error| Error::new(error.fault(), error.to_string()))));
+    }
+    let tally = tally?;
+    report_comparison(claimed, &tally);
+    if generation > 1 {
+        report::kept(claimed.pipeline.settings.stream.as_str(), tally.kept);
+    }
+    Ok(())
+}
+
+/// Records that the sink is consistent, if the frontier covers the awaited head.
+fn record_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> Result<()> {
+    let Consistency::Until(head) = consistency else { return Ok(()) };
+    let frontier = claimed.dispatcher.frontier().checkpoint();
+    if !frontier.covers(head) || claimed.dispatcher.is_open() {
+        return Ok(());
+    }
+    if !claimed.signals.read_ahead.settle() {
+        *consistency = Consistency::NeedsHead;
+        return Ok(());
+    }
+    // The mark tells later sessions that lanes may no longer read rows ahead of the tail.
+    let mark = StreamMark::Settled(plan::generation(std::slice::from_ref(frontier))).id();
+    let is_recorded = *frontier.get(&mark) == Position::End;
+    let seq = if is_recorded { None } else { Some(claimed.dispatcher.mark(&[], &[(mark, Position::End)])?) };
+    *consistency = Consistency::Recording(seq);
+    Ok(())
+}
+
+/// Declares the sink consistent once its record says so. Returns whether it did.
+fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consistency) -> bool {
+    let Consistency::Recording(seq) = *consistency else { return false };
+    if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
+        return false;
+    }
+    *consistency = Consistency::Done;
+    report::consistency(claimed.pipeline.settings.stream.as_str(), true);
+    claimed.pipeline.status.update(|status| {
+        status.consistent = true;
+        status.is_settled = true;
+    });
+    claimed.publish(claimed.pipeline.clock.now());
+    true
+}
+
+fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
+    claimed.pipeline.status.update(|status| {
+        let mut reason = "";
+        if let Consistency::Walking { generation } = consistency {
+            (status.state, reason) = State::of_resync(*generation);
+        } else {
+            // A consistent copy stays consistent while the source does not answer, even if a new session begins.
+            let is_away = status.consistent && !status.silence.is_zero();
+            status.set_following(matches!(consistency, Consistency::Done) || is_away);
+        }
+        if status.reason != reason {
+            reason.clone_into(&mut status.reason);
+        }
+    });
+}
+
+/// Waits for an optional future. Never returns if there is none.
+async fn wait<T>(future: &mut Option<Fut<'_, T>>) -> Result<T> {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,328 @@
+//! Compares both stores from end to end, and writes the differences into the sink. Used for a resync after a gap, and
+//! for a repair on request.
+//!
+//! While the tail runs, a row that was read for the comparison may be outdated before it is written. A *window* tracks
+//! the keys that the tail changes meanwhile, so that such a row never overwrites a newer change. See
+//! [`crate::flow::window`].
+//!
+//! A *walk* reads one store from end to end. The checkpoint records the walks of a resync (`!snapshot/<n>` over the
+//! source, then `!sweep/<n>` over the sink). So after a crash the walks continue, and no delete is lost. A repair is
+//! not recorded: after a crash, the operator must request it again.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::failpoint;
+use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table, WalkId};
+use driftless_core::pool::Pool;
+use driftless_core::store::{Range, Store};
+
+use crate::claimed_lanes::ClaimedLanes;
+use crate::diff::compare::{self, Difference};
+use crate::diff::key_digest::KeyDigest;
+use crate::diff::lookup::Lookup;
+use crate::diff::tally::Tally;
+use crate::flow::resync_handoff::Handoff;
+use crate::flow::window::Window;
+use crate::pipeline::Pipeline;
+use crate::preflight;
+use crate::status::Walk;
+
+/// LIMIT: pages to read in one window. A larger value keeps the window open longer, so more rows change meanwhile, and
+/// a crash repeats more work. A smaller value needs more requests for the source's head, up to one per window.
+/// Some sources take seconds to answer such a request.
+const PAGES: usize = 64;
+
+/// A function that is called for each page of the source.
+pub(crate) type OnPage<'a> = dyn FnMut(&Batch) -> Result<()> + Send + 'a;
+
+/// The store that a walk scans.
+enum Scanned<'l, 'f> {
+    /// The source, with a function to call for each page.
+    Source(&'l mut OnPage<'f>),
+    Sink,
+}
+
+/// Compares both stores and writes the differences.
+pub(crate) struct Comparer<'a> {
+    pub(crate) pipeline: &'a Pipeline,
+    pub(crate) handoff: &'a Handoff,
+    pub(crate) pool: Pool,
+    /// The store to read the source's rows from, or a frozen view of it.
+    pub(crate) source: Arc<dyn Store>,
+    /// Whether the tail runs at the same time, so that each row must go through a window.
+    pub(crate) live: bool,
+    /// Whether to keep rows that only the sink has, because another program may own them.
+    pub(crate) keep_extra: bool,
+    pub(crate) tally: Tally,
+    /// Digest of the keys that both the sink and the source have.
+    pub(crate) common: KeyDigest,
+}
+
+/// Ranges of a store, each with the position from which to read it.
+type Ranges = Vec<(Range, Position)>;
+
+impl<'a> Comparer<'a> {
+    /// Creates a comparer for a session that follows the source.
+    pub(crate) fn new(claimed: &ClaimedLanes<'a>, handoff: &'a Handoff) -> Self {
+        Self {
+            pipeline: claimed.pipeline,
+            handoff,
+            pool: claimed.pool.clone(),
+            source: Arc::clone(&claimed.pipeline.source_store),
+            live: true,
+            keep_extra: claimed.foreign && !claimed.pipeline.settings.prune,
+            tally: Tally::default(),
+            common: KeyDigest::default(),
+        }
+    }
+
+    /// Runs the walks of a resync, from their positions in the checkpoint.
+    pub(crate) async fn resync(mut self, generation: u64, checkpoint: Checkpoint) -> Result<Tally> {
+        let snapshot = WalkId::Snapshot(generation);
+        if *checkpoint.get(&snapshot.id()) != Position::End {
+            let ranges = resumed(self.source.as_ref(), &checkpoint, snapshot).await?;
+            self.walk_source(Some(snapshot), ranges, &mut |_| Ok(())).await?;
+            self.finish(snapshot, &checkpoint).await?;
+        }
+        let sweep = WalkId::Sweep(generation);
+        let sink = self.pipeline.sink_store.as_ref();
+        let mut ranges = resumed(sink, &checkpoint, sweep).await?;
+        if sweep.ranges(&checkpoint).next().is_none() {
+            ranges = all_ranges(sink).await?;
+            let marks = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
+            self.handoff.mark(Vec::new(), marks.collect()).await?;
+        }
+        self.walk_sink(Some(sweep), ranges).await?;
+        self.finish(sweep, &checkpoint).await?;
+        Ok(self.tally)
+    }
+
+    /// Compares everything once and writes the differences. Returns when they are durable.
+    pub(crate) async fn repair(mut self) -> Result<Tally> {
+        preflight::refuse_empty_or_other_source(self.pipeline).await?;
+        // Remove extra rows first: they may have unique values that rows of the source need.
+        let ranges = all_ranges(self.pipeline.sink_store.as_ref()).await?;
+        self.walk_sink(None, ranges).await?;
+        let ranges = all_ranges(self.source.as_ref()).await?;
+        self.walk_source(None, ranges, &mut |_| Ok(())).await?;
+        // The operator will look at the sink next, so everything must be durable before the answer.
+        self.handoff.mark(Vec::new(), Vec::new()).await?;
+        Ok(self.tally)
+    }
+
+    /// Walks over the source and writes the rows that the sink lacks or has with other contents. If `id` is given, the
+    /// checkpoint records the walk under this name.
+    pub(crate) async fn walk_source(
+        &mut self,
+        id: Option<WalkId>,
+        ranges: Ranges,
+        on_page: &mut OnPage<'_>,
+    ) -> Result<()> {
+        self.reset_progress(ranges.len());
+        for (range, after) in ranges {
+            self.walk_range(id, &range, &range.table, after, &mut Scanned::Source(&mut *on_page)).await?;
+        }
+        Ok(())
+    }
+
+    /// Walks over the sink and removes the rows that the source lacks. If `id` is given, the checkpoint records the
+    /// walk under this name.
+    pub(crate) async fn walk_sink(&mut self, id: Option<WalkId>, ranges: Ranges) -> Result<()> {
+        let tables: HashMap<_, _> =
+            self.source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
+        self.reset_progress(ranges.len());
+        for (range, after) in ranges {
+            // Skip tables outside the stream's scope.
+            let Some(table) = tables.get(&range.table.name) else { continue };
+            self.walk_range(id, &range, table, after, &mut Scanned::Sink).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares `range` from the position `after` to its end, up to [`PAGES`] pages at a time. After each step, writes
+    /// the differences. If `walk` is given, also records the position in the checkpoint.
+    async fn walk_range(
+        &mut self,
+        walk: Option<WalkId>,
+        range: &Range,
+        table: &Arc<Table>,
+        mut after: Position,
+        scanned: &mut Scanned<'_, '_>,
+    ) -> Result<()> {
+        while after != Position::End {
+            self.open(Window::default()).await?;
+            let mut rows = self.repair_batch().await;
+            for _ in 0..PAGES {
+                after = match scanned {
+                    Scanned::Source(on_page) => self.source_page(range, &after, &mut rows, &mut **on_page).await?,
+                    Scanned::Sink => self.sink_page(range, table, &after, &mut rows).await?,
+                };
+                // Another page may not fit into a batch that is more than half full.
+                if after == Position::End || rows.bytes() > self.pool.batch_bytes() / 2 {
+                    break;
+                }
+            }
+            self.write(rows, table).await?;
+            if let Some(walk) = walk {
+                self.handoff.mark(Vec::new(), vec![(walk.range(&range.name), after.clone())]).await?;
+            }
+        }
+        self.pipeline.status.update(|status| status.walk.ranges_done += 1);
+        Ok(())
+    }
+
+    /// Resets the progress in the status, for a new walk with this number of ranges.
+    fn reset_progress(&self, ranges: usize) {
+        self.pipeline.status.update(|status| status.walk = Walk { ranges, ..Walk::default() });
+    }
+
+    /// Reads the page of the source after the position `after`, and adds the rows that the sink needs to `rows`.
+    /// Returns the end of the page.
+    async fn source_page(
+        &mut self,
+        range: &Range,
+        after: &Position,
+        rows: &mut Batch,
+        on_page: &mut OnPage<'_>,
+    ) -> Result<Position> {
+        let page = self.scan(self.source.as_ref(), range, after).await?;
+        let (sink, converter) = (self.pipeline.sink_store.as_ref(), self.pipeline.converter.as_ref());
+        let mut others = Lookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
+        let mut found = Vec::new();
+        while let Some((asked, held)) = others.next().await? {
+            let differences = compare::against_sink(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
+            if let Some(keep) = &self.pipeline.replaced {
+                let there = compare::by_key(&held);
+                let replaced = differences.iter().filter_map(|(index, _)| there.get(page.row(*index).key).copied());
+                keep.keep(&held, &replaced.collect::<Vec<_>>())?;
+            }
+            found.extend(differences);
+        }
+        self.tally.compared += page.len() as u64;
+        on_page(&page)?;
+        let table = rows.table(&range.table);
+        for (index, difference) in found {
+            let row = page.row(index);
+            let (count, op, body) = match difference {
+                Difference::Missing => (&mut self.tally.missing, Op::Put, row.body),
+                Difference::Different => (&mut self.tally.different, Op::Put, row.body),
+                Difference::Extra => (&mut self.tally.extra, Op::Delete, &[][..]),
+            };
+            *count += 1;
+            rows.push(op, false, table, row.key, body, row.at);
+        }
+        Ok(page.upto().clone())
+    }
+
+    /// Reads the page of the sink after the position `after`, and adds the removal of each extra row to `rows`. Returns
+    /// the end of the page.
+    async fn sink_page(
+        &mut self,
+        range: &Range,
+        table: &Arc<Table>,
+        after: &Position,
+        rows: &mut Batch,
+    ) -> Result<Position> {
+        let page = self.scan(self.pipeline.sink_store.as_ref(), range, after).await?;
+        let converter = self.pipeline.converter.as_ref();
+        let mut others = Lookup::new(self.source.as_ref(), table, page.rows().map(|row| row.key).collect());
+        let mut found = Vec::new();
+        while let Some((asked, held)) = others.next().await? {
+            found.extend(compare::extras(&page, &asked, &held, converter, self.pipeline.clock.wall())?);
+        }
+        self.common.add(&page, converter, true)?;
+        for (index, _) in &found {
+            self.common.remove(page.row(*index), converter, true)?;
+        }
+        let unexpired: Vec<_> = found.iter().filter(|(_, expired)| !expired).map(|(index, _)| *index).collect();
+        self.tally.extra += unexpired.len() as u64;
+        if self.keep_extra {
+            self.tally.kept += unexpired.len() as u64;
+        } else {
+            if let Some(keep) = &self.pipeline.replaced {
+                keep.keep(&page, &unexpired)?;
+            }
+            let number = rows.table(table);
+            for (index, _) in found {
+                rows.push(Op::Delete, false, number, page.row(index).key, &[], 0);
+            }
+        }
+        Ok(page.upto().clone())
+    }
+
+    /// Closes the window and writes `rows`. Skips each row that the tail has overwritten or deleted since the window
+    /// opened. If the tail has only patched a row, rereads that row in a new window and tries again.
+    async fn write(&self, mut rows: Batch, table: &Arc<Table>) -> Result<()> {
+        while !rows.is_empty() {
+            let keys: Vec<Vec<u8>> = rows.rows().map(|row| row.key.to_vec()).collect();
+            let until = if self.live { self.pipeline.source.head().await? } else { Checkpoint::default() };
+            let again = self.handoff.write(until, rows).await?;
+            rows = self.repair_batch().await;
+            if again.is_empty() {
+                break;
+            }
+            let keys: Vec<&[u8]> = again.iter().map(|&index| keys[index as usize].as_slice()).collect();
+            self.open(Window::watching(&table.name, keys.iter().copied())).await?;
+            let images = self.source.get(table, &keys, Batch::unpooled()).await?;
+            let images_by_key = compare::by_key(&images);
+            let number = rows.table(table);
+            for key in keys {
+                match images_by_key.get(key) {
+                    Some(&image) => rows.push(Op::Put, false, number, key, images.row(image).body, 0),
+                    None => rows.push(Op::Delete, false, number, key, &[], 0),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a window. Then waits until reads from the source include every change that the lanes already have.
+    async fn open(&self, window: Window) -> Result<()> {
+        if self.live {
+            self.handoff.open(window).await?;
+            self.source.visible().await?;
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, store: &dyn Store, range: &Range, after: &Position) -> Result<Batch> {
+        let mut page = Batch::unpooled();
+        page.begin(&PartitionId::new("!repair"), after.clone(), Steps::Key);
+        let page = store.scan(range, after, page, self.pool.batch_bytes() / 2).await?;
+        failpoint::reach("resync-page");
+        self.pipeline.status.update(|status| {
+            status.walk.rows += page.len() as u64;
+            status.walk.bytes += page.bytes() as u64;
+        });
+        Ok(page)
+    }
+
+    async fn repair_batch(&self) -> Batch {
+        let mut rows = self.pool.take().await;
+        rows.begin(&PartitionId::new("!repair"), Position::Start, Steps::Ordinal);
+        rows
+    }
+
+    async fn finish(&self, walk: WalkId, checkpoint: &Checkpoint) -> Result<()> {
+        let names = walk.ranges(checkpoint).map(|(name, _)| walk.range(name)).collect();
+        self.handoff.mark(names, vec![(walk.id(), Position::End)]).await
+    }
+}
+
+/// Returns all ranges of a store, from their beginning.
+pub(crate) async fn all_ranges(store: &dyn Store) -> Result<Ranges> {
+    Ok(store.ranges(1).await?.into_iter().map(|range| (range, Position::Start)).collect())
+}
+
+/// Returns the unfinished ranges of a walk, with their positions in the checkpoint.
+pub(crate) async fn resumed(store: &dyn Store, checkpoint: &Checkpoint, walk: WalkId) -> Result<Ranges> {
+    let mut ranges = Vec::new();
+    for (name, position) in walk.ranges(checkpoint) {
+        if *position != Position::End {
+            ranges.push((store.range(name).await?, position.clone()));
+        }
+    }
+    Ok(ranges)
+}

@@ -1,0 +1,123 @@
+//! Makes the first copy: reads every row of the source before the tail starts, several ranges of keys in parallel.
+//!
+//! Such a scan of a whole store is called a *walk*. The lanes' checkpoints record its progress in each range.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::failpoint;
+use driftless_core::model::{Batch, PartitionId, Position, Steps, StreamMark, WalkId};
+use driftless_core::pool::Pool;
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Store};
+use driftless_core::telemetry::waits::waiting;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::claimed_lanes::{ClaimedLanes, Event};
+use crate::phase::resync::{OnPage, resumed};
+use crate::pipeline::Pipeline;
+use crate::report;
+
+/// LIMIT: ranges to read in parallel. More would not be faster, because the sink's connection is already busy. Each
+/// range also holds a batch of the pool.
+const AT_ONCE_MAX: usize = 8;
+
+/// Makes the first copy of the given generation, or the rest of it after a restart.
+pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Result<()> {
+    let walk = WalkId::Snapshot(generation);
+    let (store, _) = view(claimed.pipeline).await?;
+    copy(claimed, walk, &store, &mut |_| Ok(())).await?;
+    finish(claimed, walk, &[StreamMark::Loaded.id()]).await?;
+    let walk = claimed.pipeline.status.get().walk;
+    report::loaded(claimed.pipeline.settings.stream.as_str(), walk.rows, walk.bytes);
+    Ok(())
+}
+
+/// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen
+/// view needs one query per range, not one per page. Call this after the pin, so that the tail delivers every change
+/// that the view lacks.
+pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> {
+    let store = &pipeline.source_store;
+    Ok(match store.frozen().await? {
+        Some(frozen) => (Arc::from(frozen), true),
+        None => (Arc::clone(store), false),
+    })
+}
+
+/// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
+pub(crate) fn range_marks(walk: WalkId, ranges: &[Range]) -> impl Iterator<Item = (PartitionId, Position)> {
+    ranges.iter().map(move |range| (walk.range(&range.name), Position::Start))
+}
+
+/// Records a walk as finished in every lane's checkpoint. The same commit adds `marks` and removes the walk's ranges.
+pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, marks: &[PartitionId]) -> Result<()> {
+    let frontier = claimed.dispatcher.frontier().checkpoint();
+    let forget: Vec<_> = walk.ranges(frontier).map(|(name, _)| walk.range(name)).collect();
+    let finished: Vec<_> = marks.iter().cloned().chain([walk.id()]).map(|mark| (mark, Position::End)).collect();
+    claimed.mark(&forget, &finished).await
+}
+
+/// Copies every unfinished range of a walk from its position in the lanes' checkpoints. Calls `on_page` for each page.
+pub(crate) async fn copy(
+    claimed: &mut ClaimedLanes<'_>,
+    walk: WalkId,
+    store: &Arc<dyn Store>,
+    on_page: &mut OnPage<'_>,
+) -> Result<()> {
+    let frontier = claimed.dispatcher.frontier().checkpoint().clone();
+    let mut unread = resumed(store.as_ref(), &frontier, walk).await?;
+    claimed.pipeline.status.update(|status| {
+        status.walk.ranges = walk.ranges(&frontier).count();
+        status.walk.ranges_done = status.walk.ranges - unread.len();
+    });
+    unread.reverse();
+    let at_once = claimed.pipeline.settings.parallel.clamp(1, AT_ONCE_MAX).min(claimed.pool.count() / 2).max(1);
+    let mut pages = FuturesUnordered::new();
+    loop {
+        while pages.len() < at_once
+            && let Some((range, after)) = unread.pop()
+        {
+            pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, after));
+        }
+        if pages.is_empty() {
+            break;
+        }
+        claimed.dispatcher.advance();
+        claimed.tick();
+        let next = async { pages.next().await.transpose() };
+        let (range, batch) = match claimed.event(next).await? {
+            Event::Ready(Some(page)) => page,
+            Event::Ready(None) | Event::Poll => continue,
+        };
+        let upto = batch.upto().clone();
+        claimed.pipeline.status.update(|status| {
+            status.walk.rows += batch.len() as u64;
+            status.walk.bytes += batch.bytes() as u64;
+            status.walk.ranges_done += usize::from(upto == Position::End);
+        });
+        failpoint::reach("snapshot-page");
+        on_page(&batch)?;
+        claimed.dispatcher.batch(batch)?;
+        if upto != Position::End {
+            pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, upto));
+        }
+    }
+    claimed.flush().await
+}
+
+fn page(
+    store: Arc<dyn Store>,
+    pool: Pool,
+    walk: WalkId,
+    range: Range,
+    after: Position,
+) -> Fut<'static, (Range, Batch)> {
+    Box::pin(async move {
+        let mut batch = pool.take().await;
+        batch.begin(&walk.range(&range.name), after.clone(), Steps::Key);
+        let scan = store.scan(&range, &after, batch, pool.batch_bytes());
+        let batch = waiting("the source to return a page of rows", scan).await?;
+        Ok((range, batch))
+    })
+}

@@ -1,0 +1,139 @@
+//! The parts of a pipeline, which replicates one source to one sink under one stream name.
+
+use std::sync::Arc;
+
+use driftless_core::convert::Converter;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Owner, Scope, StreamId, StreamRecord};
+use driftless_core::sink::Sink;
+use driftless_core::source::{AskIdentity, Fut, Source};
+use driftless_core::store::Store;
+use driftless_core::timing::Timing;
+use tokio::sync::{oneshot, watch};
+
+use crate::clock::Clock;
+use crate::diff::tally::Tally;
+use crate::flow::live_cluster::Guard;
+use crate::lane::host::Host;
+use crate::lane::runner::unless_stopped;
+use crate::plan;
+use crate::status::Shared;
+
+/// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
+/// this channel.
+pub type RepairRequest = oneshot::Sender<Result<Tally>>;
+
+/// Settings of a pipeline.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Stream name.
+    pub stream: StreamId,
+    /// The owner that claims the stream.
+    pub owner: Owner,
+    /// Settings that belong to the stream, not to the process that runs it. The sink records them.
+    pub scope: Scope,
+    /// Bytes of memory for changes in flight.
+    pub memory: usize,
+    /// How many ranges to read in parallel during the first copy.
+    pub parallel: usize,
+    /// Whether to continue although the destination holds data that this stream did not write.
+    pub force: bool,
+    /// With `force`: whether to remove rows that only the destination has.
+    pub prune: bool,
+    /// Whether the destination already holds an older state of the source, copied without this stream. Then the first
+    /// copy fixes only the differences. With `force`, the destination may also hold keys outside the stream.
+    pub starts_with_diff: bool,
+    /// `--replace-copy`: allows driftless to replace the copy, even if the source is now empty or is not the source
+    /// that was copied. The permission ends when the copy first becomes consistent. To replace the copy again later,
+    /// restart the process with the option.
+    pub replace_copy: bool,
+    /// Whether to claim the stream without waiting for its current owner.
+    pub takeover: bool,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
+}
+
+/// Saves rows of the sink that a comparison is about to overwrite or remove.
+pub trait Keep: Send + Sync {
+    /// Saves the rows of `rows` with these indices. Returns when the rows are on the disk.
+    ///
+    /// # Errors
+    /// Transient, if they cannot be written.
+    fn keep(&self, rows: &Batch, indices: &[usize]) -> Result<()>;
+}
+
+/// Records at the destination that it is a copy, and no longer the live store that an earlier promotion has made it.
+pub trait Demote: Send + Sync {
+    /// A session calls this when every check has passed, before it writes the first row. `resumes` says that the
+    /// session only continues to follow the source, which need not answer then.
+    ///
+    /// # Errors
+    /// When the destination does not answer. Transient, if the session must repeat its checks.
+    fn demote(&self, resumes: bool) -> Fut<'_, ()>;
+}
+
+/// The parts of a pipeline.
+pub struct Pipeline {
+    /// Settings.
+    pub settings: Settings,
+    /// Source of the changes.
+    pub source: Arc<dyn Source>,
+    /// Current rows of the source.
+    pub source_store: Arc<dyn Store>,
+    /// Asks the source for its identity. `None` if the source is a past state from a journal, which has no identity.
+    pub source_identity: Option<AskIdentity>,
+    /// Destination of the changes.
+    pub sink: Arc<dyn Sink>,
+    /// Current rows of the sink.
+    pub sink_store: Arc<dyn Store>,
+    /// Converts between the two backends.
+    pub converter: Arc<dyn Converter>,
+    /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
+    /// if the user allows such writes.
+    pub guard: Option<Arc<Guard>>,
+    /// Ends an earlier promotion of the destination. `None` leaves it in force.
+    pub demotion: Option<Arc<dyn Demote>>,
+    /// Saves the rows that a comparison overwrites or removes. Set only for a Teleport cluster with `snapshot: diff`.
+    pub replaced: Option<Arc<dyn Keep>>,
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
+    /// Runs the lanes.
+    pub host: Arc<dyn Host>,
+    /// The pipeline's status, which other tasks can read.
+    pub status: Shared,
+    /// Becomes true when the pipeline has to drain and stop.
+    pub stop: watch::Receiver<bool>,
+}
+
+impl Pipeline {
+    /// Returns whether the operator allows driftless to replace the copy with what the source holds now.
+    pub(crate) fn may_replace_copy(&self) -> bool {
+        self.settings.replace_copy && !self.status.get().is_settled
+    }
+
+    /// Ends an earlier promotion of the destination; see [`Demote::demote`].
+    pub(crate) async fn demote(&self, resumes: bool) -> Result<()> {
+        let Some(demotion) = &self.demotion else { return Ok(()) };
+        demotion.demote(resumes).await
+    }
+
+    /// Returns the number of lanes to claim. That is the configured number, unless the stream must keep the number in
+    /// `record` (invariant 3 in `ARCHITECTURE.md`). A takeover from another owner keeps the recorded number, because
+    /// that owner may still be writing.
+    pub(crate) fn lanes(&self, record: Option<&StreamRecord>) -> u16 {
+        let Settings { scope, owner, takeover, .. } = &self.settings;
+        let Some(record) = record else { return scope.lanes };
+        let may_move = *takeover && record.owner != *owner;
+        if may_move || !plan::may_change_lane_count(&record.checkpoints()) { record.scope.lanes } else { scope.lanes }
+    }
+
+    /// Returns whether the pipeline was told to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.stop.borrow()
+    }
+
+    /// Runs `work`. If the pipeline is told to stop first, cancels it and returns the error `Stopped`.
+    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        unless_stopped(&self.stop, work).await
+    }
+}

@@ -1,0 +1,253 @@
+//! Decides what a session has to do, from the checkpoints of the lanes. Pure.
+//!
+//! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
+//! *marks*, which [`driftless_core::model::StreamMark`] lists.
+
+use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark, WalkId};
+
+use crate::diff::key_digest::KeyDigest;
+
+/// The first step of a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Plan {
+    /// Pin the source for a new generation. Needed if a lane has no pin yet, if there is a gap, if the copy's scope has
+    /// changed, or if the sink's data does not match the lanes' positions.
+    Pin {
+        /// Number of the new generation.
+        generation: u64,
+        /// Whether to resync instead of copying everything, because the sink may already hold rows.
+        resync: bool,
+    },
+    /// Continue the first copy.
+    Load {
+        /// Number of the generation.
+        generation: u64,
+    },
+    /// Follow the source's changes, and continue a resync at the same time.
+    Resync {
+        /// Number of the generation.
+        generation: u64,
+    },
+    /// Follow the source's changes. The copy is complete.
+    Follow,
+}
+
+/// Returns a short name for a long text: its version 5 UUID.
+fn hashed(text: &str) -> String {
+    uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, text.as_bytes()).to_string()
+}
+
+/// Returns the mark for the scope of the copy: the tables and exclusions in `extent`.
+pub fn scope(extent: &str) -> PartitionId {
+    StreamMark::Scope(&hashed(extent)).id()
+}
+
+/// Returns the mark that a finished `clone` writes. It holds the digest of the sink's `keys` for the scope `extent`.
+pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
+    StreamMark::Cloned(&format!("{}/{keys}", hashed(extent))).id()
+}
+
+/// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
+pub fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
+    let scope = hashed(extent);
+    marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Cloned(keys) if keys.starts_with(&scope)))
+}
+
+/// Returns the mark for the identity of the copied source.
+pub fn source(identity: &str) -> PartitionId {
+    StreamMark::Source(&hashed(identity)).id()
+}
+
+/// Returns false if the checkpoints show that the copy came from a source other than `identity`. Normally a mark names
+/// the copied source, but earlier releases wrote no such mark. Then this function checks the partition names, because
+/// some backends include the identity in them.
+pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
+    if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
+        return lanes.iter().any(|lane| lane.names(&source(identity)));
+    }
+    let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition.as_str()));
+    let family = |name: &str| name.split_once('/').map(|(family, _)| family.to_owned());
+    let Some(own) = family(identity) else { return true };
+    let mut partitions = names.filter(|name| family(name).as_ref() == Some(&own)).peekable();
+    let is_there = |name: &str| identity.starts_with(name) || name.starts_with(&format!("{identity}/"));
+    partitions.peek().is_none() || partitions.any(is_there)
+}
+
+/// Returns the partitions that a new generation removes from the lanes' checkpoints.
+pub fn replaced_by_pin(lanes: &[Checkpoint]) -> Vec<PartitionId> {
+    let stays =
+        |name: &PartitionId| matches!(StreamMark::of(name), Some(StreamMark::Loaded | StreamMark::Heartbeat(_)));
+    let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition));
+    names.filter(|name| !stays(name)).cloned().collect()
+}
+
+/// Decides the first step of a session. `lanes` has the checkpoint of each lane. `extent` is what the configuration
+/// covers. `lost` says that the source has lost the changes after the lanes' position. `foreign` says that the
+/// destination holds data that this stream did not write.
+pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Plan {
+    let met = Checkpoint::meet(lanes);
+    let newest = generation(lanes);
+    let (snapshot, sweep) = (WalkId::Snapshot(newest).id(), WalkId::Sweep(newest).id());
+    let in_all = |partition: &PartitionId| lanes.iter().all(|lane| lane.names(partition));
+    let pinned = newest > 0 && in_all(&snapshot);
+    let covered = in_all(&scope(extent));
+    if !pinned || lost || !covered || is_replaced(lanes) {
+        return Plan::Pin { generation: newest + 1, resync: foreign || lanes.iter().any(has_data) };
+    }
+    let resyncs = in_all(&sweep);
+    let ended = |partition: &PartitionId| *met.get(partition) == Position::End;
+    match (resyncs, ended(&snapshot), ended(&sweep)) {
+        (false, true, _) | (true, true, true) => Plan::Follow,
+        (false, false, _) => Plan::Load { generation: newest },
+        (true, _, _) => Plan::Resync { generation: newest },
+    }
+}
+
+/// Returns whether the number of lanes may change. It may if all lanes are at the same position, or if the sink has not
+/// been consistent yet. The reason: new lanes start at the slowest old lane's position, and replay what faster lanes
+/// have written. Rows then briefly return to older values, which a consistent sink must never show.
+pub fn may_change_lane_count(lanes: &[Checkpoint]) -> bool {
+    let drained = lanes.windows(2).all(|pair| pair[0].tail() == pair[1].tail());
+    drained || !was_consistent(lanes)
+}
+
+/// Returns whether the sink has already been consistent in the current generation. From then on, the sink equals a
+/// state of the source at every checkpoint.
+pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
+    let settled = StreamMark::Settled(generation(lanes)).id();
+    lanes.iter().all(|lane| *lane.get(&settled) == Position::End)
+}
+
+/// Returns whether a mark says that the sink's data does not match the lanes' positions.
+pub fn is_replaced(lanes: &[Checkpoint]) -> bool {
+    marks(lanes).any(|(mark, _)| mark == StreamMark::Replaced)
+}
+
+/// Returns the number of the newest generation in any lane, or 0 if there is none.
+pub fn generation(lanes: &[Checkpoint]) -> u64 {
+    newest(lanes, WalkId::Snapshot)
+}
+
+/// Returns the highest number of a `clone` run in the lanes' checkpoints, or 0 if there is none.
+pub fn newest_clone(lanes: &[Checkpoint]) -> u64 {
+    newest(lanes, WalkId::Clone)
+}
+
+fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
+    let number = |mark| match mark {
+        StreamMark::Walk(found) if found == walk(found.number()) => Some(found.number()),
+        _ => None,
+    };
+    marks(lanes).filter_map(|(mark, _)| number(mark)).max().unwrap_or(0)
+}
+
+fn marks(lanes: &[Checkpoint]) -> impl Iterator<Item = (StreamMark<'_>, &Position)> {
+    lanes.iter().flat_map(Checkpoint::marks)
+}
+
+/// Returns whether the checkpoint shows that a copy was started. If so, the sink may hold rows that the source no
+/// longer has.
+fn has_data(checkpoint: &Checkpoint) -> bool {
+    checkpoint.marks().any(|(mark, position)| match (mark, mark.walk()) {
+        // A copy without a pin may have started in a destination that already held rows.
+        (_, Some(WalkId::Clone(_))) => true,
+        (_, Some(WalkId::Snapshot(_))) | (StreamMark::Loaded | StreamMark::Replaced, _) => *position != Position::Start,
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lane(all: &[(&str, Position)]) -> Checkpoint {
+        all.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect()
+    }
+
+    fn scoped(all: &[(&str, Position)]) -> Checkpoint {
+        let mut lane = lane(all);
+        lane.advance(&scope("x"), &Position::End);
+        lane
+    }
+
+    #[test]
+    fn a_new_stream_pins_and_a_pinned_one_loads() {
+        assert_eq!(plan(&[lane(&[])], "x", false, false), Plan::Pin { generation: 1, resync: false });
+        let pinned = scoped(&[("!snapshot/1", Position::Start), ("p", Position::Start)]);
+        assert_eq!(plan(&[pinned], "x", false, false), Plan::Load { generation: 1 });
+    }
+
+    #[test]
+    fn pin_counts_only_if_every_lane_has_it() {
+        let pinned = scoped(&[("!snapshot/1", Position::Start)]);
+        let lanes = [pinned, scoped(&[])];
+        assert_eq!(plan(&lanes, "x", false, false), Plan::Pin { generation: 2, resync: false });
+    }
+
+    #[test]
+    fn lane_count_of_a_consistent_sink_changes_only_when_drained() {
+        let at = |position: &str, more: &[(&str, Position)]| {
+            let mut lane = scoped(&[("!snapshot/1", Position::End), ("p", Position::at(position))]);
+            lane.merge(&self::lane(more));
+            lane
+        };
+        let settled = [("!settled/1", Position::End)];
+        assert!(may_change_lane_count(&[at("2", &settled), at("2", &settled)]), "all lanes were drained");
+        assert!(!may_change_lane_count(&[at("2", &settled), at("1", &settled)]));
+        assert!(may_change_lane_count(&[at("2", &settled), at("1", &[])]), "the copy was never consistent");
+        assert!(may_change_lane_count(&[at("2", &settled)]) && may_change_lane_count(&[]));
+    }
+
+    #[test]
+    fn lost_position_after_the_first_page_causes_a_resync() {
+        let half = scoped(&[("!snapshot/1", Position::Start), ("!snapshot/1/r", Position::at("k"))]);
+        assert_eq!(plan(&[half], "x", true, false), Plan::Pin { generation: 2, resync: true });
+    }
+
+    #[test]
+    fn replaced_data_always_causes_a_resync() {
+        let replaced = |lane: &[(&str, Position)]| {
+            let mut lane = scoped(lane);
+            lane.advance(&StreamMark::Replaced.id(), &Position::End);
+            lane
+        };
+        let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];
+        assert_eq!(plan(&[replaced(&whole)], "x", false, false), Plan::Pin { generation: 4, resync: true });
+        let begun = replaced(&[("!snapshot/1", Position::Start)]);
+        assert_eq!(plan(&[begun], "x", false, false), Plan::Pin { generation: 2, resync: true });
+        // Only one of two lanes has got the pin of the resync.
+        assert_eq!(
+            plan(&[scoped(&whole), replaced(&whole)], "x", false, false),
+            Plan::Pin { generation: 4, resync: true }
+        );
+    }
+
+    #[test]
+    fn source_of_a_copy_is_known_by_mark_or_partitions() {
+        let end = Position::End;
+        let (one, other) = ("pg/7/5", "pg/7/55");
+        let marked = lane(&[(source(one).as_str(), end.clone()), ("pg/7/55/slot", Position::at("1"))]);
+        assert!(may_come_from(std::slice::from_ref(&marked), one) && !may_come_from(&[marked], other));
+        let older = lane(&[("!snapshot/1", end.clone()), ("pg/7/5/slot", Position::at("1"))]);
+        assert!(may_come_from(std::slice::from_ref(&older), one) && !may_come_from(&[older], other));
+        let older = lane(&[("etcd/00ab", Position::at("1"))]);
+        assert!(
+            may_come_from(std::slice::from_ref(&older), "etcd/00ab/prefix") && !may_come_from(&[older], "etcd/00ac")
+        );
+        let older = lane(&[("dynamodb/arn:x/shard", Position::at("1"))]);
+        assert!(may_come_from(&[older], "dynamodb 1234"), "the name of a stream does not contain the table's id");
+        assert!(may_come_from(&[lane(&[("!clone/1", end)])], one));
+    }
+
+    #[test]
+    fn resync_continues_until_snapshot_and_sweep_have_ended() {
+        let mut resyncing =
+            scoped(&[("!snapshot/2", Position::Start), ("!sweep/2", Position::Start), ("!loaded", Position::End)]);
+        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Resync { generation: 2 });
+        resyncing.advance(&WalkId::Snapshot(2).id(), &Position::End);
+        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Resync { generation: 2 });
+        resyncing.advance(&WalkId::Sweep(2).id(), &Position::End);
+        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Follow);
+        assert_eq!(plan(&[resyncing], "another scope", false, false), Plan::Pin { generation: 3, resync: true });
+    }
+}

@@ -1,0 +1,185 @@
+//! Checks that the source and the destination belong together. The destination may hold data that this stream did not
+//! write, and the source may no longer be the one that was copied.
+
+pub mod refusals;
+mod seed;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, PartitionId, Position, StreamRecord};
+use driftless_core::pages::Pages;
+use driftless_core::store::{Range, Store};
+
+use crate::pipeline::Pipeline;
+use crate::plan::{self, Plan};
+use crate::preflight::seed::SampleComparison;
+use crate::report;
+
+/// LIMIT: the page size, in bytes, with which [`has_rows`] skips over rows outside the stream's scope.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Returns whether the destination holds data that this stream did not write. Without `force`, such data is an error.
+/// With `snapshot: diff` and without `force`, an older state of the source counts as the stream's own data.
+pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
+    let settings = &pipeline.settings;
+    if settings.starts_with_diff && !settings.force {
+        compare_seed(pipeline).await?;
+        return Ok(false);
+    }
+    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref()).await? else { return Ok(false) };
+    if settings.force {
+        report::written_over(settings.stream.as_str());
+        return Ok(true);
+    }
+    if pipeline.sink.inspect(&settings.stream).await?.is_some() {
+        return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
+    }
+    let table = &range.table.name;
+    let what = if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") };
+    Err(Error::config(format!(
+        "cannot open the destination of {}: it already holds {what} that this stream did not write; first make sure \
+         that `src` and `dst` are not swapped. If an earlier configuration made this copy, use that configuration's \
+         `name`. If you do not need the data, empty the destination, or set `force: true` (with `restore`: `--force`) \
+         to write over it. If the destination holds an older state of the source, set `snapshot: diff`",
+        settings.stream
+    )))
+}
+
+/// Returns whether the first copy starts from data that the destination already holds.
+pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
+    Ok(pipeline.settings.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)
+}
+
+/// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
+/// an older state of the source. Call this before the claim. After the claim, the data would count as the stream's own.
+pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleComparison>> {
+    if !is_seeded(pipeline).await? {
+        return Ok(None);
+    }
+    let sample = SampleComparison::of(pipeline).await?;
+    let refused = sample.refuse_other_data(pipeline.settings.stream.as_str());
+    if refused.is_ok() || pipeline.may_replace_copy() {
+        return Ok(Some(sample));
+    }
+    // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
+    // revisions.
+    match pipeline.converter.identity_key() {
+        Some(key) if is_same_cluster(pipeline, key).await? => Ok(Some(sample)),
+        _ => refused.map(|()| Some(sample)),
+    }
+}
+
+/// Returns whether the session must call [`refuse_empty_or_other_source`]. Every resync needs the check, except a first
+/// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
+pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
+    match plan {
+        Plan::Pin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
+        Plan::Pin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
+    }
+}
+
+/// Fails if the source is empty although the copy is not, or if the source is not the one that was copied. Call it
+/// before you make the copy equal to the source. The copy may hold the only remaining data, so replacing it needs the
+/// operator's permission.
+///
+/// To a comparison, a wrong or empty source looks as if its rows had been deleted. So each walk that removes rows calls
+/// this function first.
+pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<()> {
+    let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
+    let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.stream).await? } else { None };
+    let is_same = refuse_other_source(pipeline, record.as_ref()).await?;
+    if is_same || holds_any(pipeline.source_store.as_ref()).await? || !holds_any(pipeline.sink_store.as_ref()).await? {
+        return Ok(());
+    }
+    Err(refused(pipeline, "holds nothing any more"))
+}
+
+/// Fails if the source is not the one that was copied. `record` is the sink's record of the stream.
+///
+/// Returns true if the source needs no further check: both sides hold the same cluster, or the operator allows
+/// replacing the copy, or the source is a past state from a journal. Otherwise returns false.
+pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Result<bool> {
+    if pipeline.may_replace_copy() {
+        return Ok(true);
+    }
+    if let Some(key) = pipeline.converter.identity_key() {
+        return is_same_cluster(pipeline, key).await;
+    }
+    if let (Some(record), Some(identity)) = (record, identity(pipeline).await?)
+        && !plan::may_come_from(&record.checkpoints(), &identity)
+    {
+        return Err(refused(pipeline, "is not the one that was copied"));
+    }
+    Ok(pipeline.source_identity.is_none())
+}
+
+fn refused(pipeline: &Pipeline, what: &str) -> Error {
+    Error::config(format!(
+        "cannot update the copy of {}: the source {what}; driftless changed nothing in the copy; check `src`. If \
+         another pipeline made the copy, give this pipeline a `name` of its own. To overwrite the copy, use \
+         `--replace-copy`",
+        pipeline.settings.stream
+    ))
+}
+
+/// Returns whether both sides hold the same cluster, or false if that is unknown. Fails if they hold different
+/// clusters.
+async fn is_same_cluster(pipeline: &Pipeline, key: &'static [u8]) -> Result<bool> {
+    let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
+    for table in source.tables().await? {
+        let ours = source.get(&table, &[key], Batch::unpooled()).await?;
+        let theirs = sink.get(&table, &[key], Batch::unpooled()).await?;
+        let named = |rows: &Batch, from_sink| {
+            rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
+        };
+        match (named(&ours, false)?, named(&theirs, true)?) {
+            (Some(ours), Some(theirs)) if ours != theirs => {
+                return Err(refused(pipeline, "is another cluster than the one that was copied"));
+            }
+            (None, Some(_)) => return Err(refused(pipeline, "no longer holds the cluster that was copied")),
+            (Some(_), Some(_)) => return Ok(true),
+            (_, None) => {}
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the checkpoint mark that records the source's identity.
+pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Position)>> {
+    Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
+}
+
+/// Returns the identity of the source's store, or `None` if the data identifies itself. For example, a Teleport cluster
+/// counts as the same source even after it has moved to another store.
+async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
+    match &pipeline.source_identity {
+        Some(ask) if pipeline.converter.identity_key().is_none() => ask().await,
+        _ => Ok(None),
+    }
+}
+
+/// Returns whether a store has a row within the stream's scope.
+async fn holds_any(store: &dyn Store) -> Result<bool> {
+    Ok(first_range_with_rows(store).await?.is_some())
+}
+
+async fn first_range_with_rows(store: &dyn Store) -> Result<Option<Range>> {
+    for range in store.ranges(1).await? {
+        if has_rows(store, &range).await? {
+            return Ok(Some(range));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether a range of a store has a row within the stream's scope.
+pub async fn has_rows(store: &dyn Store, range: &Range) -> Result<bool> {
+    // Start with one row, which is nearly always enough.
+    let mut pages = Pages::new(store, range, 1);
+    while let Some(page) = pages.next().await? {
+        if !page.is_empty() {
+            return Ok(true);
+        }
+        pages.fill = PAGE_BYTES;
+    }
+    Ok(false)
+}

@@ -1,0 +1,70 @@
+//! Finds the reasons for which a session would refuse to run, without claiming or writing anything.
+//!
+//! Invariant: this file has no rules of its own. Each refusal comes from the same function that a session calls.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Checkpoint, Claim, Finding, Scope, StreamRecord};
+
+use crate::pipeline::Pipeline;
+use crate::plan::{self, Plan};
+use crate::preflight;
+use crate::preflight::seed::SampleComparison;
+
+/// The reasons for which a session would refuse to run, grouped by side.
+#[derive(Debug, Default)]
+pub struct Refusals {
+    /// Findings about the source.
+    pub source: Vec<Finding>,
+    /// Findings about the sink.
+    pub sink: Vec<Finding>,
+}
+
+/// Runs every check that a session runs before it writes, and returns all refusals. `record` is the sink's record of
+/// the stream.
+pub async fn refusals(pipeline: &Pipeline, record: Option<&StreamRecord>) -> Refusals {
+    let mut found = Refusals::default();
+    let foreign = match record {
+        Some(record) => record.foreign,
+        None => ok_or_record(&mut found.sink, preflight::holds_data(pipeline).await).unwrap_or_default(),
+    };
+    let settings = &pipeline.settings;
+    let lanes = record.map_or_else(|| vec![Checkpoint::default()], StreamRecord::checkpoints);
+    let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
+    if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
+        *resync = ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
+        if let (true, None, Ok(Some(sample))) = (*resync, record, preflight::compare_seed(pipeline).await)
+            && sample != SampleComparison::default()
+        {
+            found.sink.push(Finding::note(sample.to_string()));
+        }
+    }
+    if matches!(plan, Plan::Pin { generation: 1, .. }) {
+        ok_or_record(&mut found.source, pipeline.source_store.begin().await);
+    }
+    if preflight::needs_source_check(&plan, foreign) {
+        ok_or_record(&mut found.source, preflight::refuse_empty_or_other_source(pipeline).await);
+    } else if record.is_some() {
+        // With another source, the session would find a gap and then refuse the resync. Report that now.
+        ok_or_record(&mut found.source, preflight::refuse_other_source(pipeline, record).await);
+    }
+    let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else { return found };
+    let claim = Claim {
+        stream: settings.stream.clone(),
+        lane: 0,
+        owner: settings.owner.clone(),
+        scope: Scope { lanes: pipeline.lanes(record), ..settings.scope.clone() },
+        seen_epoch: record.and_then(|record| record.lanes.first()).map(|lane| lane.epoch),
+        seen_commit: None,
+        foreign,
+    };
+    let first = matches!(plan, Plan::Pin { resync: false, .. } | Plan::Load { .. });
+    if let Some(refused) = ok_or_record(&mut found.sink, pipeline.sink.preflight(&claim, &tables, first).await) {
+        found.sink.extend(refused);
+    }
+    found
+}
+
+/// Returns the value of `result`. If it is an error, adds it to `findings` instead.
+fn ok_or_record<T>(findings: &mut Vec<Finding>, result: Result<T>) -> Option<T> {
+    result.map_err(|error| findings.push(Finding::of_error(&error))).ok()
+}

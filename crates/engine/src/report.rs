@@ -1,0 +1,265 @@
+//! Reports the engine's events: one function per event writes the log line and updates the metric.
+
+use std::time::Duration;
+
+use driftless_core::convert::LeftOut;
+use driftless_core::error::Error;
+use driftless_core::model::{Checkpoint, Commit, PartitionId, Position};
+use driftless_core::telemetry::{self, names};
+use metrics::{Counter, Gauge, counter, gauge};
+
+use crate::diff::tally::Tally;
+use crate::status::{Shared, Status};
+
+/// Reports the commits of one lane.
+pub struct LaneReport {
+    pub(crate) stream: String,
+    lane: u16,
+    status: Shared,
+    /// Whether the status says that the sink refuses commits.
+    is_refused: bool,
+    /// How many items the lane left out because their value is empty. The next two fields count the other reasons.
+    empty: u32,
+    too_large: u32,
+    malformed: u32,
+    // Keep the handles of the metrics: looking them up for each commit would cost more than all other accounting.
+    changes: Counter,
+    commits: Counter,
+    bytes: Counter,
+    retries: Counter,
+    split: Counter,
+}
+
+impl LaneReport {
+    /// Creates the reporter for one lane of a stream.
+    pub fn new(stream: &str, lane: u16, status: Shared) -> Self {
+        let stream = stream.to_owned();
+        Self {
+            lane,
+            status,
+            is_refused: false,
+            empty: 0,
+            too_large: 0,
+            malformed: 0,
+            changes: counter!(names::CHANGES, "stream" => stream.clone()),
+            commits: counter!(names::COMMITS, "stream" => stream.clone()),
+            bytes: counter!(names::BYTES, "stream" => stream.clone()),
+            retries: counter!(names::RETRIES, "stream" => stream.clone()),
+            split: counter!(names::SPLIT, "stream" => stream.clone()),
+            stream,
+        }
+    }
+
+    /// Reports that the lane has sent a commit.
+    pub fn sent(&self, commit: &Commit) {
+        let (stream, lane) = (self.stream.as_str(), self.lane);
+        tracing::trace!(stream, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
+    }
+
+    /// Reports that the sink has applied a commit.
+    pub fn landed(&mut self, commit: &Commit) {
+        self.commits.increment(1);
+        self.changes.increment(commit.changes.len() as u64);
+        if !commit.changes.is_empty() {
+            self.bytes.increment(commit.changes.bytes() as u64);
+        }
+        if self.no_longer_refused() {
+            tracing::info!(stream = self.stream, lane = self.lane, "the destination accepts commits again");
+        }
+        let (stream, lane, number, changes) = (self.stream.as_str(), self.lane, commit.number, commit.changes.len());
+        // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
+        tracing::trace!(stream, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
+    }
+
+    /// Reports items that are left out because the sink cannot hold them.
+    pub fn left_out(&mut self, items: &[(LeftOut, String)]) {
+        for (why, item) in items {
+            let (label, what, count) = match why {
+                LeftOut::Empty => ("empty", "the destination cannot hold an empty value", &mut self.empty),
+                LeftOut::TooLarge => ("too_large", "it is larger than the destination takes", &mut self.too_large),
+                LeftOut::Malformed => ("malformed", "it is not a valid audit event", &mut self.malformed),
+            };
+            // Of the items with an empty value, log only the first, because a cluster may have many.
+            let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
+            *count = count.saturating_add(1);
+            self.status.update(|status| status.left_out += 1);
+            telemetry::unstorable(&self.stream, label, (item, what), is_logged);
+        }
+    }
+
+    /// Reports a source transaction that does not fit into one commit of the sink. For a moment, readers may see a part
+    /// of it.
+    pub fn split(&self, partition: &PartitionId, at: &Position) {
+        self.split.increment(1);
+        tracing::warn!(
+            stream = self.stream, lane = self.lane, %partition, %at,
+            "a source transaction is larger than the destination accepts in one commit; writing it in parts"
+        );
+    }
+
+    /// Reports a commit that the sink refused or did not answer. The lane retries it after `pause`.
+    pub fn refused(&mut self, error: &Error, attempt: u32, pause: Duration) {
+        self.retries.increment(1);
+        self.is_refused = true;
+        self.status.update(|status| status.refusal = Some(format!("the destination did not accept a commit: {error}")));
+        if should_log(attempt) {
+            tracing::warn!(
+                stream = self.stream, lane = self.lane, attempt, ?pause, %error,
+                "the destination did not accept a commit; retrying"
+            );
+        }
+    }
+
+    /// Reports that the process stops although the sink has not accepted the last commits.
+    pub fn gave_up(&self) {
+        tracing::warn!(
+            stream = self.stream,
+            lane = self.lane,
+            "stopping although the destination did not accept the last commits; the next start reads their changes \
+             again"
+        );
+    }
+
+    fn no_longer_refused(&mut self) -> bool {
+        let was_refused = std::mem::take(&mut self.is_refused);
+        if was_refused {
+            self.status.update(|status| status.refusal = None);
+        }
+        was_refused
+    }
+}
+
+impl Drop for LaneReport {
+    fn drop(&mut self) {
+        self.no_longer_refused();
+    }
+}
+
+/// Decides whether to log a failure, from the number of failures so far. The source or the destination may be
+/// unreachable for an hour, which must not fill the log. So the first failures are logged, then one a minute.
+fn should_log(failures: u32) -> bool {
+    failures <= 3 || failures.is_multiple_of(12)
+}
+
+/// Reports that a session has failed, and that the next one starts after `pause`.
+pub fn attempt_ended(stream: &str, error: &Error, failures: u32, pause: Duration) {
+    if should_log(failures) {
+        tracing::warn!(
+            stream, ?pause, %error,
+            "the pipeline was interrupted; starting again from the destination's checkpoint"
+        );
+    }
+}
+
+/// Reports that a pipeline could not list or copy objects, and retries.
+pub fn objects_failed(stream: &str, error: &Error, failures: u32) {
+    counter!(names::RETRIES, "stream" => stream.to_owned()).increment(1);
+    if should_log(failures) {
+        tracing::warn!(stream, %error, "objects could not be copied; retrying");
+    }
+}
+
+/// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
+pub fn answers_again(stream: &str, side: &str, away: Duration) {
+    tracing::info!(stream, seconds = away.as_secs(), "the {side} answers again");
+}
+
+/// Reports a gap: the source has lost changes that the sink lacks.
+pub fn gap_opened(stream: &str, reason: &str) {
+    counter!(names::GAPS, "stream" => stream.to_owned()).increment(1);
+    tracing::error!(stream, reason, "gap: the copy lacks changes that the source no longer sends; starting a resync");
+}
+
+/// Reports that the source was pinned for a new generation, which is a first copy or a resync.
+pub fn pinned(stream: &str, generation: u64, resync: bool, pin: &Checkpoint) {
+    tracing::info!(stream, generation, heal = resync, %pin, "recorded the source's position");
+}
+
+/// Reports that the first copy is complete.
+pub fn loaded(stream: &str, rows: u64, bytes: u64) {
+    tracing::info!(stream, rows, bytes, "the first copy is complete; following the source");
+}
+
+/// Reports the result of a finished comparison of both stores.
+pub fn compared(stream: &str, tally: &Tally) {
+    let Tally { compared, missing, different, extra, kept } = *tally;
+    counter!(names::REPAIRED, "stream" => stream.to_owned()).increment(tally.repaired());
+    tracing::info!(stream, compared, missing, different, extra, kept, "compared both sides and corrected the copy");
+}
+
+/// Warns that a resync has kept rows that only the sink has. Another program may own them, or the source may have
+/// removed them during the gap.
+pub fn kept(stream: &str, kept: u64) {
+    if kept > 0 {
+        tracing::warn!(
+            stream,
+            kept,
+            "driftless kept rows that only the destination has; the source may have removed some of them during the \
+             gap; to remove them all, set `prune: true` and run `driftless verify --repair`"
+        );
+    }
+}
+
+/// Warns that the destination holds another writer's data, and that `force` allows the stream to overwrite it.
+pub fn written_over(stream: &str) {
+    tracing::warn!(
+        stream,
+        "the destination holds data that this stream did not write; `force` is set, so driftless overwrites items with \
+         the same keys, which may include a cluster's certificate authorities"
+    );
+}
+
+/// Reports that another process owns the stream, so that this one stands by.
+pub fn standing_by(stream: &str, owner: &str, takeover: Duration) {
+    tracing::warn!(
+        stream,
+        owner,
+        "another process owns this stream; standing by; this process takes over if the owner is silent for {} s",
+        takeover.as_secs_f64()
+    );
+}
+
+/// Reports that this process has claimed the stream.
+pub fn claimed(stream: &str, epoch: u64) {
+    tracing::info!(stream, epoch, "claimed the pipeline");
+}
+
+/// Reports that the sink has become consistent, or no longer is.
+pub fn consistency(stream: &str, consistent: bool) {
+    if consistent {
+        tracing::info!(stream, "the copy is consistent");
+    } else {
+        tracing::warn!(stream, "the copy is not consistent");
+    }
+}
+
+/// Updates the gauges from the status, once a second.
+pub fn status(gauges: &Gauges, status: &Status) {
+    gauges.consistent.set(if status.is_known_consistent() { 1.0 } else { 0.0 });
+    gauges.lag_seconds.set(status.lag.map_or(f64::NAN, |lag| lag.as_secs_f64()));
+    gauges.epoch.set(status.epoch as f64);
+    gauges.rows.set(status.walk.rows as f64);
+}
+
+/// The gauges of one stream.
+pub struct Gauges {
+    consistent: Gauge,
+    lag_seconds: Gauge,
+    epoch: Gauge,
+    rows: Gauge,
+}
+
+impl Gauges {
+    /// Creates the gauges of a stream.
+    pub fn new(stream: &str) -> Self {
+        let stream = stream.to_owned();
+        // Create the counter now: monitoring sees no increase in a counter that first appears with its first gap.
+        counter!(names::GAPS, "stream" => stream.clone()).increment(0);
+        Self {
+            consistent: gauge!(names::CONSISTENT, "stream" => stream.clone()),
+            lag_seconds: gauge!(names::LAG_SECONDS, "stream" => stream.clone()),
+            epoch: gauge!(names::EPOCH, "stream" => stream.clone()),
+            rows: gauge!(names::WALK_ROWS, "stream" => stream),
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Runs one session of a pipeline: claims the lanes, plans, pins the source, copies its rows, and follows its changes.
+//! An error that ends the session tells the supervisor how to continue.
+//!
+//! To *pin* the source means: read its head, and make the source keep all later changes. Invariant 1: *pin before you
+//! scan*. Every lane commits the head and the names of the ranges before the first page is read. So the tail, which is
+//! the source's stream of changes, brings every change that happens during the scan.
+//!
+//! A request to stop cancels the phases as a whole, wherever they wait, so a silent source cannot delay it. That is as
+//! safe as a crash at the same place. The lanes then commit what they have received.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Checkpoint, Position, StreamRecord, Table, WalkId};
+use driftless_core::source::Tail;
+use driftless_core::telemetry::waits::waiting;
+use tokio::sync::mpsc;
+
+use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
+use crate::phase::copy_once::{self, Copied};
+use crate::phase::gap::Gap;
+use crate::phase::{covered_tables, follow, snapshot};
+use crate::pipeline::{Pipeline, RepairRequest};
+use crate::plan::{self, Plan};
+use crate::status::State;
+use crate::{preflight, report};
+
+/// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
+/// copied.
+const RANGES_MAX: usize = 64;
+
+/// Runs one session. `record` is the sink's record of the stream. If the source cannot continue from the stream's
+/// position, sets `gap` for the next session. Sets `made_progress` once the sink is consistent.
+pub(crate) async fn run(
+    pipeline: &Pipeline,
+    record: Option<StreamRecord>,
+    gap: &mut Option<Gap>,
+    repairs: &mut mpsc::Receiver<RepairRequest>,
+    made_progress: &mut bool,
+) -> Result<()> {
+    let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
+    // Publish the copy's checkpoint before the first request to the source, which may be unreachable for a long time.
+    claimed.publish(pipeline.clock.now());
+    let reached = Checkpoint::meet(&lanes).tail();
+    let gap_here = gap.take().filter(|gap| gap.at == reached).or_else(|| Gap::of_lost_data(&lanes));
+    if let Some(gap) = &gap_here {
+        claimed.report_gap(gap);
+    }
+    let mut tail = None;
+    let phases = run_phases(&mut claimed, &lanes, gap_here.is_some(), &mut tail, repairs, made_progress);
+    let Err(error) = pipeline.unless_stopped(Box::pin(phases)).await;
+    let is_stop = error.fault() == Fault::Stopped && pipeline.is_stopping();
+    let result = if is_stop { wind_down(&mut claimed, tail.take()).await } else { Err(error) };
+    drop(tail);
+    let result = claimed.shut_down(result).await;
+    if let Err(error) = &result {
+        claimed.dispatcher.advance();
+        let frontier = claimed.dispatcher.frontier().checkpoint();
+        let at = frontier.tail();
+        *gap = match (error.fault(), gap_here) {
+            (Fault::PositionLost, _) => Some(Gap { at, why: error.to_string(), reported: false }),
+            // This session has made no new pin, so the gap that it began with remains.
+            (_, Some(gap)) if plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes) => {
+                Some(Gap { at, reported: true, ..gap })
+            }
+            _ => None,
+        };
+    }
+    result
+}
+
+/// Lets the lanes commit what they have received, and tells the source how far they have come.
+async fn wind_down(claimed: &mut ClaimedLanes<'_>, tail: Option<Box<dyn Tail>>) -> Result<()> {
+    claimed.drain().await?;
+    let Some(mut tail) = tail else { return Ok(()) };
+    tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
+}
+
+/// Runs the phases until one fails. Leaves the source's open stream in `tail`, where it outlives a cancellation.
+async fn run_phases(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    has_gap: bool,
+    tail: &mut Option<Box<dyn Tail>>,
+    repairs: &mut mpsc::Receiver<RepairRequest>,
+    made_progress: &mut bool,
+) -> Result<Infallible> {
+    let pipeline = claimed.pipeline;
+    if let Some(step) = claimed.ended.recovery_step() {
+        claimed.mark(&step.forget, &step.upto).await?;
+    }
+    let mut plan = plan::plan(lanes, &pipeline.settings.scope.extent, has_gap, claimed.foreign);
+    if let Plan::Pin { resync: resync @ false, .. } = &mut plan {
+        *resync = preflight::is_seeded(pipeline).await?;
+    }
+    let first = matches!(plan, Plan::Pin { resync: false, .. } | Plan::Load { .. });
+    let was_consistent = plan == Plan::Follow && plan::was_consistent(lanes);
+    claimed.signals.read_ahead.set_consistent(was_consistent);
+    if matches!(plan, Plan::Pin { generation: 1, .. }) {
+        pipeline.source_store.begin().await?;
+    }
+    if preflight::needs_source_check(&plan, claimed.foreign) {
+        preflight::refuse_empty_or_other_source(pipeline).await?;
+        // Do not refuse a requested repair: it is meant to remove items that only the copy has.
+        if repairs.is_empty() {
+            copy_once::refuse_added_items(claimed, lanes, false).await?;
+        }
+    }
+    let mut tables = match waiting(TABLES, pipeline.source_store.tables()).await {
+        // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
+        // keys.
+        Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
+        tables => tables?,
+    };
+    if !matches!(plan, Plan::Pin { .. }) {
+        covered_tables::prove(claimed, lanes, &tables).await?;
+    }
+    waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+    if let Plan::Pin { generation, resync } = plan {
+        // The pin may have added new tables to the stream.
+        tables = pin(claimed, generation, resync, lanes).await?;
+        waiting(PREPARE, pipeline.sink.prepare(&tables, first)).await?;
+        plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
+    }
+    pipeline.demote(plan == Plan::Follow).await?;
+    if let Plan::Load { generation } = plan {
+        pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
+        claimed.set_state(State::Snapshot, "copying all rows");
+        snapshot::run(claimed, generation).await?;
+    }
+    waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
+    let from = claimed.dispatcher.frontier().checkpoint().tail();
+    let opened = waiting("the source to open its stream", pipeline.source.tail(&from, &claimed.pool)).await?;
+    follow::run(claimed, tail.insert(opened).as_mut(), plan, &tables, repairs, made_progress).await
+}
+
+/// Runs one session of `clone`, which copies the source once and does not follow it.
+pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<StreamRecord>) -> Result<Copied> {
+    let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
+    let mut result = pipeline.unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes))).await;
+    if result.as_ref().is_err_and(|error| error.fault() == Fault::Stopped) && pipeline.is_stopping() {
+        result = claimed.drain().await.and(result);
+    }
+    claimed.shut_down(result).await
+}
+
+/// Pins the source for a new generation, which is a first copy or a resync. Every lane commits the pin and removes the
+/// marks of earlier generations. Returns the tables that the new generation covers.
+async fn pin(
+    claimed: &mut ClaimedLanes<'_>,
+    generation: u64,
+    resync: bool,
+    lanes: &[Checkpoint],
+) -> Result<Vec<Arc<Table>>> {
+    let pipeline = claimed.pipeline;
+    claimed.set_state(if resync { State::of_resync(generation).0 } else { State::Snapshot }, "preparing the source");
+    let scope = plan::scope(&pipeline.settings.scope.extent);
+    if lanes.iter().any(|lane| lane.names(&scope)) {
+        // Remove the scope's mark first, so that the next session pins again if this one crashes. Otherwise the source
+        // might accept the old position after the new pin, and the next session would miss the gap.
+        claimed.mark(std::slice::from_ref(&scope), &[]).await?;
+    }
+    let pin = if generation == 1 { pipeline.source.pin() } else { pipeline.source.repin() };
+    let pin = waiting("the source to keep its changes for this stream", pin).await?;
+    let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
+    let walk = WalkId::Snapshot(generation);
+    let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];
+    upto.extend(covered_tables::marks(pipeline.source_store.as_ref(), &tables));
+    upto.extend(preflight::mark(pipeline).await?);
+    upto.extend(pin.iter().map(|(partition, position)| (partition.clone(), position.clone())));
+    // A resync scans each table in one piece, because finding split points may take a thousand requests.
+    // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
+    let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
+    upto.extend(snapshot::range_marks(walk, &pipeline.source_store.ranges(count).await?));
+    if resync {
+        upto.push((WalkId::Sweep(generation).id(), Position::Start));
+    }
+    claimed.mark(&plan::replaced_by_pin(lanes), &upto).await?;
+    report::pinned(pipeline.settings.stream.as_str(), generation, resync, &pin);
+    Ok(tables)
+}

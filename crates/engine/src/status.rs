@@ -1,0 +1,289 @@
+//! The status that a running pipeline publishes.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use driftless_core::model::{Checkpoint, Micros};
+
+/// What a pipeline is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum State {
+    /// Another process owns the stream; this one waits.
+    Standby,
+    /// The first copy is under way.
+    Snapshot,
+    /// Follows the source, but is behind.
+    CatchingUp,
+    /// Follows the source and is up to date.
+    Following,
+    /// The source has lost changes that the sink lacks; a resync is running.
+    Gap,
+    /// Not running.
+    #[default]
+    Stopped,
+}
+
+impl State {
+    /// Returns the state to show during a resync, and the reason for it. Generation 1 is a first copy into a
+    /// destination that already held rows, so it is not shown as a gap.
+    pub fn of_resync(generation: u64) -> (Self, &'static str) {
+        match generation {
+            1 => (Self::Snapshot, "comparing the source with the data in the destination"),
+            _ => (Self::Gap, "comparing both sides and correcting the copy"),
+        }
+    }
+
+    /// Returns the name of the state in JSON, logs and metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Standby => "standby",
+            Self::Snapshot => "snapshot",
+            Self::CatchingUp => "catching_up",
+            Self::Following => "following",
+            Self::Gap => "gap",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+/// Progress of a walk, which reads a store from end to end.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Walk {
+    /// Number of ranges.
+    pub ranges: usize,
+    /// Number of finished ranges.
+    pub ranges_done: usize,
+    /// Number of rows read so far.
+    pub rows: u64,
+    /// Number of bytes read so far.
+    pub bytes: u64,
+}
+
+/// A snapshot of a pipeline's status.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// Stream name.
+    pub name: String,
+    /// What the pipeline is doing.
+    pub state: State,
+    /// Whether the sink equals a state that the source had, with nothing missing.
+    pub consistent: bool,
+    /// Whether the sink has been consistent at least once since the start.
+    pub is_settled: bool,
+    /// The replication lag: the age of the oldest source head that the lanes have not reached. Zero if the lanes have
+    /// reached every head; `None` until the source reports a head.
+    pub lag: Option<Duration>,
+    /// How far the source lags behind the original store, if the source is itself a copy, such as a topic. `lag` and
+    /// `complete` include this delay.
+    pub delay: Duration,
+    /// Whether the Kafka consumer group has assigned this stream to another process. That is normal, so this process
+    /// still reports that it is ready.
+    pub is_elsewhere: bool,
+    /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
+    pub complete: Option<Micros>,
+    /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
+    /// newest head, so that the number of missing changes is unknown.
+    pub lag_changes: Option<u64>,
+    /// The frontier: the checkpoint that every lane has passed.
+    pub frontier: Checkpoint,
+    /// The source's newest checkpoint.
+    pub head: Checkpoint,
+    /// Number of heads that the source has reported since the start. To get a `lag` that includes everything written up
+    /// to now, wait until this number has grown by two. One is not enough, because the next head may have been
+    /// requested before now.
+    pub heads: u64,
+    /// Epoch of the current claim; 0 if this process has claimed nothing.
+    pub epoch: u64,
+    /// The current walk over a store, or the last one.
+    pub walk: Walk,
+    /// For how long the source has not answered. Zero while it answers or sends changes.
+    pub silence: Duration,
+    /// Whether to count it as `silence` if the source is slow to report its head. False while changes still arrive,
+    /// because some sources report their head only after the stream has caught up.
+    pub counts_silence: bool,
+    /// Whether the source has sent nothing for some seconds, and all received changes are durable in the sink.
+    pub drained: bool,
+    /// Number of changes committed since the start.
+    pub changes: u64,
+    /// Number of gaps since the start.
+    pub gaps: u64,
+    /// Number of rows that were missing, different or extra, and were repaired since the start.
+    pub repaired: u64,
+    /// Number of changes since the start that were left out because the sink cannot hold their items.
+    pub left_out: u64,
+    /// Why the pipeline is not ready, or what it waits for, in one sentence.
+    pub reason: String,
+    /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
+    pub refusal: Option<String>,
+    /// A problem of the source's stream that a person must solve, in one sentence.
+    pub problem: Option<String>,
+}
+
+impl Status {
+    /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
+    /// does not answer, the sink may lack changes that were never received.
+    pub fn is_known_consistent(&self) -> bool {
+        self.consistent && self.silence.is_zero()
+    }
+
+    /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
+    /// `CatchingUp` otherwise.
+    pub fn set_following(&mut self, settled: bool) {
+        let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
+        self.state = if settled && has_all { State::Following } else { State::CatchingUp };
+    }
+}
+
+/// The status of a pipeline, which other tasks can read. All clones share one status.
+#[derive(Clone, Debug, Default)]
+pub struct Shared(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    status: Mutex<Status>,
+    /// The data from which the lag is computed. All sessions share it, so that a new session does not reset the lag
+    /// while the source is silent.
+    lag: Mutex<Lag>,
+}
+
+impl Shared {
+    /// Creates the status of a stream that does not run yet.
+    pub fn new(name: &str) -> Self {
+        let status = Mutex::new(Status { name: name.to_owned(), ..Status::default() });
+        Self(Arc::new(Inner { status, lag: Mutex::default() }))
+    }
+
+    /// Returns a copy of the status.
+    pub fn get(&self) -> Status {
+        self.lock().clone()
+    }
+
+    /// Changes the status, and returns the result of `change`.
+    pub fn update<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
+        change(&mut self.lock())
+    }
+
+    /// Forgets the source's heads, because this process does not run the stream any more.
+    pub fn forget_lag(&self) {
+        *self.lag() = Lag::default();
+    }
+
+    /// Returns the data to compute the lag.
+    pub(crate) fn lag(&self) -> MutexGuard<'_, Lag> {
+        self.0.lag.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Status> {
+        // If another thread has panicked while it held the lock, the status is still readable.
+        self.0.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+/// Computes the lag from the source's heads and the frontier. Pure: the caller passes the time.
+///
+/// In its methods, `limit` is how long the source may take to report its head before it counts as silent.
+#[derive(Debug, Default)]
+pub struct Lag {
+    /// The heads that the frontier did not cover at the last check, the oldest first.
+    open: VecDeque<Head>,
+    /// When the newest head was requested. Changes at the source since then are unknown.
+    asked: Option<Duration>,
+    /// Request time of the newest head that the frontier has reached.
+    covered: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct Head {
+    /// The earliest time at which the source may have reached `checkpoint`.
+    since: Duration,
+    /// When this head was requested. If several requests returned it, the time of the last one.
+    asked: Duration,
+    checkpoint: Checkpoint,
+}
+
+/// LIMIT: number of heads to remember for the lag. With one head a second, the lag is exact for more than an hour. A
+/// full list drops every other head, but never the oldest.
+const HEADS_MAX: usize = 4096;
+
+impl Lag {
+    /// Records a new head, which was requested at `asked` and arrived at `now`.
+    pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
+        // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
+        let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > limit);
+        if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
+            last.asked = asked;
+            return;
+        }
+        if self.open.len() >= HEADS_MAX {
+            let mut keep = false;
+            self.open.retain(|_| {
+                keep = !keep;
+                keep
+            });
+        }
+        self.open.push_back(Head { since: before.unwrap_or(now), asked, checkpoint: head });
+    }
+
+    /// Returns the lag: the time since the source first reported a head that `frontier` has not reached. If the source
+    /// has been silent for longer, returns that duration.
+    pub fn lag(&mut self, now: Duration, frontier: &Checkpoint, limit: Duration) -> Duration {
+        // A frontier that covers a head has also passed all earlier ones. Do not check those: they may name partitions
+        // that the frontier has forgotten.
+        if let Some(newest) = self.open.iter().rposition(|head| frontier.covers(&head.checkpoint)) {
+            self.covered = self.open.drain(..=newest).next_back().map(|head| head.asked);
+        }
+        let waits = self.open.front().map_or(Duration::ZERO, |head| now.saturating_sub(head.since));
+        waits.max(self.silence(now, limit))
+    }
+
+    /// Returns how long ago the engine requested the newest head that the frontier has reached. The sink has everything
+    /// that the source had at that time. Returns `None` if no head was reached yet. Call [`Lag::lag`] first.
+    pub fn age(&self, now: Duration) -> Option<Duration> {
+        self.covered.map(|covered| now.saturating_sub(covered))
+    }
+
+    /// Returns for how long the source has not answered, or zero while it answers.
+    pub fn silence(&self, now: Duration, limit: Duration) -> Duration {
+        let since = self.asked.map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
+        if since > limit { since } else { Duration::ZERO }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::model::{PartitionId, Position};
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn lag_is_the_age_of_the_oldest_uncovered_head() {
+        let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
+        let seconds = Duration::from_secs;
+        let mut lag = Lag::default();
+        lag.head(seconds(1), seconds(1), at(1), LIMIT);
+        lag.head(seconds(2), seconds(2), at(2), LIMIT);
+        assert_eq!(lag.lag(seconds(4), &at(0), LIMIT), seconds(3));
+        assert_eq!(lag.lag(seconds(4), &at(1), LIMIT), seconds(2));
+        assert_eq!(lag.age(seconds(4)), Some(seconds(3)));
+        assert_eq!(lag.lag(seconds(4), &at(2), LIMIT), seconds(0));
+        assert_eq!(lag.age(seconds(4)), Some(seconds(2)));
+    }
+
+    #[test]
+    fn lag_grows_while_the_source_is_silent() {
+        let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
+        let seconds = Duration::from_secs;
+        let mut lag = Lag::default();
+        assert_eq!(lag.lag(seconds(100), &at(0), LIMIT), seconds(0), "no head was requested yet");
+        lag.head(seconds(1), seconds(3), at(1), LIMIT);
+        assert_eq!(lag.lag(seconds(9), &at(1), LIMIT), seconds(0), "the answer may take a while");
+        assert_eq!(lag.lag(seconds(3601), &at(1), LIMIT), seconds(3600));
+        // The source answers again. Its head may contain an hour of changes.
+        lag.head(seconds(3601), seconds(3602), at(9), LIMIT);
+        assert_eq!(lag.lag(seconds(3602), &at(1), LIMIT), seconds(3601));
+        assert_eq!(lag.lag(seconds(3603), &at(9), LIMIT), seconds(0));
+    }
+}

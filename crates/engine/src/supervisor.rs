@@ -1,0 +1,235 @@
+//! Keeps a pipeline running: waits until this process may claim the stream, runs a session, and retries after errors.
+
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::StreamRecord;
+use driftless_core::telemetry::waits::{of_stream, waiting};
+use futures_util::FutureExt as _;
+use tokio::sync::mpsc;
+
+use crate::phase::copy_once::Copied;
+use crate::pipeline::{Pipeline, RepairRequest};
+use crate::retry::{self, Reaction};
+use crate::standby::Standby;
+use crate::status::State;
+use crate::{preflight, report, session};
+
+/// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
+const COPY_TRIES: u32 = 15;
+
+impl Pipeline {
+    /// Runs the pipeline until it is told to stop (`Ok`) or an error stops it (`Err`). `repairs` delivers requests to
+    /// compare both sides and repair the copy.
+    pub async fn run(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
+        let work = async {
+            tokio::select! {
+                biased;
+                result = self.retry_sessions(repairs) => result,
+                never = self.track_silence() => match never {},
+            }
+        };
+        let result = of_stream(self.settings.stream.as_str().into(), work).await;
+        let result = match result {
+            Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => Ok(()),
+            Err(error) if error.fault() == Fault::Stopped => Err(unexpected_stop()),
+            result => result,
+        };
+        let status = self.status.update(|status| {
+            status.state = State::Stopped;
+            status.consistent = false;
+            // Clear the lag: it grows from here on, but no code updates it any more.
+            status.lag = None;
+            status.reason = result.as_ref().err().map(Error::to_string).unwrap_or_default();
+            status.clone()
+        });
+        report::status(&report::Gauges::new(self.settings.stream.as_str()), &status);
+        result
+    }
+
+    /// Copies everything once, removes the sink's rows that the source does not have, and ends. Returns `None` if the
+    /// pipeline was told to stop first.
+    pub async fn run_once(&self) -> Result<Option<Copied>> {
+        of_stream(self.settings.stream.as_str().into(), self.retry_clone()).await
+    }
+
+    async fn retry_clone(&self) -> Result<Option<Copied>> {
+        let mut failures = 0;
+        loop {
+            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
+                Ok(record) => session::run_once(self, record).await,
+                Err(error) => Err(error),
+            };
+            let error = match result {
+                Ok(copied) => return Ok(Some(copied)),
+                Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => return Ok(None),
+                Err(error) if error.fault() == Fault::Stopped => return Err(unexpected_stop()),
+                Err(error) => error,
+            };
+            failures += 1;
+            match retry::of_attempt(error.fault(), failures, false, self.settings.timing.periods.retry) {
+                // `clone` does not follow the source, so it never resyncs.
+                Reaction::Stop | Reaction::Resync => return Err(error),
+                Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => return Err(error),
+                Reaction::Retry(pause) | Reaction::Restart(pause) => {
+                    report::attempt_ended(self.settings.stream.as_str(), &error, failures, pause);
+                    if self.pause(pause).await.is_err() {
+                        return Ok(None);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Keeps raising the reported lag while the source does not answer, even if no session is running.
+    async fn track_silence(&self) -> std::convert::Infallible {
+        let gauges = report::Gauges::new(self.settings.stream.as_str());
+        loop {
+            self.clock.sleep(self.settings.timing.periods.tick).await;
+            let silence = self.status.lag().silence(self.clock.now(), self.settings.timing.limits.silence);
+            if silence.is_zero() {
+                continue;
+            }
+            let status = self.status.update(|status| {
+                status.silence = if status.counts_silence { silence } else { Duration::ZERO };
+                status.lag = status.lag.map(|lag| lag.max(silence));
+                if matches!(status.state, State::CatchingUp | State::Following) {
+                    status.set_following(status.consistent);
+                }
+                status.clone()
+            });
+            report::status(&gauges, &status);
+        }
+    }
+
+    async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
+        let stream = self.settings.stream.as_str();
+        let mut gap = None;
+        let mut failures = 0;
+        // When the destination stopped answering.
+        let mut away = None;
+        loop {
+            let mut made_progress = false;
+            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
+                Ok(record) => {
+                    if let Some(since) = away.take() {
+                        report::answers_again(stream, "destination", self.clock.now().saturating_sub(since));
+                    }
+                    session::run(self, record, &mut gap, repairs, &mut made_progress).await
+                }
+                Err(error) => {
+                    away.get_or_insert(self.clock.now());
+                    Err(error)
+                }
+            };
+            let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };
+            if self.is_stopping() && error.fault() != Fault::Bug {
+                // Report a clean stop if the pipeline would have retried after this error.
+                let would_retry =
+                    error.fault().is_recoverable() || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
+                return Err(if would_retry { Error::stopped() } else { error });
+            }
+            failures = if made_progress { 0 } else { failures + 1 };
+            // A stream whose frontier has no position of the source has never followed the source.
+            let has_worked = !self.status.get().frontier.tail().is_empty();
+            let reaction = retry::of_attempt(error.fault(), failures, has_worked, self.settings.timing.periods.retry);
+            let pause = match reaction {
+                Reaction::Stop => return Err(error),
+                // Not a gap yet: another process may have continued the stream. The next session checks that after its
+                // claim. Pause first, because the source may lose each new position right away.
+                Reaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
+                Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
+            };
+            report::attempt_ended(stream, &error, failures, pause);
+            self.status.update(|status| {
+                status.consistent &= reaction != Reaction::Resync;
+                status.reason = error.to_string();
+            });
+            self.pause(pause).await?;
+        }
+    }
+
+    /// Waits until this process may claim the stream. Returns the stream's record.
+    async fn wait_until_claimable(&self) -> Result<Option<StreamRecord>> {
+        let mut standby = Standby::new(self.settings.timing.limits.takeover);
+        let mut reported = false;
+        loop {
+            let record = self.sink.inspect(&self.settings.stream);
+            let record = waiting("the destination to say who owns the stream", record).await?;
+            let settings = &self.settings;
+            self.refuse_if_superseded(record.as_ref())?;
+            if standby.may_claim(record.as_ref(), &settings.owner, settings.takeover, self.clock.now()) {
+                if let Some(guard) = &self.guard {
+                    guard.admit(record.as_ref()).await?;
+                }
+                return Ok(record);
+            }
+            if !reported {
+                reported = true;
+                self.refuse_name_clash(record.as_ref()).await?;
+                let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
+                report::standing_by(settings.stream.as_str(), &owner, settings.timing.limits.takeover);
+                self.status.update(|status| {
+                    status.state = State::Standby;
+                    status.reason = format!("owned by {owner}");
+                });
+            }
+            // Publish the copy's checkpoint, because an operator may ask a standby for it.
+            self.status.update(|status| status.frontier = record.map(|record| record.frontier()).unwrap_or_default());
+            self.clock.sleep(self.settings.timing.periods.tick).await;
+        }
+    }
+
+    /// Fails if the destination already has a stream of this name from another source. Call it before this process
+    /// becomes a standby. Without this check, two pipelines with the same name would keep taking the stream from each
+    /// other. If the source does not answer, the check passes.
+    async fn refuse_name_clash(&self, record: Option<&StreamRecord>) -> Result<()> {
+        let refused = tokio::select! {
+            biased;
+            refused = preflight::refuse_other_source(self, record) => refused.map(drop),
+            () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
+        };
+        refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
+    }
+
+    /// Makes a `Fenced` error transient if this process never owned the stream. In that case another process has won
+    /// the race to claim the stream. A standby then stays a standby, and a takeover tries again.
+    fn transient_if_race_lost(&self, error: Error) -> Error {
+        let owned = self.status.get().epoch > 0;
+        if error.fault() != Fault::Fenced || owned {
+            return error;
+        }
+        Error::transient("cannot take over the stream: another process claimed it first").because(error)
+    }
+
+    /// Fails if this process owned the stream, and another process has claimed it since. The last session may have
+    /// ended without noticing that.
+    fn refuse_if_superseded(&self, record: Option<&StreamRecord>) -> Result<()> {
+        let ours = self.status.get().epoch;
+        if ours == 0 {
+            return Ok(());
+        }
+        let Some(record) = record else {
+            return Err(Error::config(format!(
+                "cannot continue stream {}: its record is gone from the destination, because an operator removed the \
+                 record or emptied the destination; driftless writes nothing more there; to copy everything again, \
+                 start `run` again",
+                self.settings.stream
+            )));
+        };
+        let epoch = record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0);
+        if epoch <= ours || record.owner == self.settings.owner {
+            return Ok(());
+        }
+        Err(Error::fenced(format!("cannot continue stream {}: another process has claimed it", self.settings.stream)))
+    }
+
+    async fn pause(&self, pause: Duration) -> Result<()> {
+        self.unless_stopped(self.clock.sleep(pause).map(Ok)).await
+    }
+}
+
+/// Returns the error for a pipeline that stopped without a request to stop. `Ok` would look like a requested stop.
+fn unexpected_stop() -> Error {
+    Error::bug("cannot run a pipeline: one of its tasks has stopped without a request to stop")
+}

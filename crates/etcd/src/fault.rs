@@ -1,0 +1,279 @@
+//! Translates errors of etcd, of its client library and of the connection into driftless errors.
+//!
+//! The server's own messages are fixed sentences without keys or values, so we pass them on. We never show other texts
+//! of the client library, because they may quote a request. The exception is the root cause of a connection error: that
+//! text comes from the operating system, the resolver or TLS. If no text is safe to show, we show the gRPC code.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, root_cause};
+use etcd_client::Error as ClientError;
+use tonic::{Code, Status};
+
+/// What an error of etcd means, for callers that treat some errors differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The requested revision is compacted.
+    Compacted,
+    /// The requested revision has not happened yet.
+    Future,
+    /// The transaction has more operations than the server accepts.
+    TooManyOps,
+    /// The request is larger than the server, or a proxy in front of it, accepts.
+    RequestTooLarge,
+    /// The response is larger than driftless accepts.
+    AnswerTooLarge,
+    /// The server's quota is used up, so it accepts no writes.
+    NoSpace,
+    /// The server is overloaded.
+    Busy,
+    /// We tried to log in, but the server has authentication disabled.
+    AuthOff,
+    /// We did not log in, but the server requires authentication.
+    NoUser,
+    /// User or password is wrong.
+    BadPassword,
+    /// The login token has expired.
+    TokenExpired,
+    /// The user lacks the permission.
+    Denied,
+    /// One side rejects the other's certificate.
+    Certificate,
+    /// The lease does not exist.
+    NoLease,
+    /// The cluster reports that its data is damaged.
+    Damaged,
+    /// The server did not answer, or it is not ready.
+    Unavailable,
+    /// The request itself is wrong.
+    Misused,
+}
+
+/// Finds out what an error of the client library means.
+pub fn cause(error: &ClientError) -> Cause {
+    match error {
+        ClientError::GRpcStatus(status) => of_status(status),
+        ClientError::TransportError(error) if tls(error).is_some() => Cause::Certificate,
+        ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => Cause::Unavailable,
+        ClientError::LeaseKeepAliveError(_) | ClientError::EndpointError(_) | ClientError::Internal(_) => {
+            Cause::Unavailable
+        }
+        _ => Cause::Misused,
+    }
+}
+
+fn of_status(status: &Status) -> Cause {
+    let has = |text: &str| status.message().contains(text);
+    if status.source().is_some_and(|source| tls(source).is_some()) {
+        return Cause::Certificate;
+    }
+    match status.code() {
+        Code::OutOfRange if has("required revision has been compacted") => Cause::Compacted,
+        Code::OutOfRange if has("future revision") => Cause::Future,
+        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => Cause::AnswerTooLarge,
+        Code::InvalidArgument if has("too many operations") => Cause::TooManyOps,
+        Code::InvalidArgument if has("request is too large") => Cause::RequestTooLarge,
+        Code::ResourceExhausted if has("database space exceeded") => Cause::NoSpace,
+        Code::ResourceExhausted if has("too many requests") => Cause::Busy,
+        Code::ResourceExhausted | Code::OutOfRange if has("message") => Cause::RequestTooLarge,
+        Code::ResourceExhausted => Cause::Busy,
+        Code::FailedPrecondition if has("authentication is not enabled") => Cause::AuthOff,
+        Code::InvalidArgument if has("user name is empty") => Cause::NoUser,
+        Code::InvalidArgument if has("authentication failed") => Cause::BadPassword,
+        Code::InvalidArgument if has("revision of auth store is old") => Cause::TokenExpired,
+        Code::FailedPrecondition if has("user name not found") => Cause::BadPassword,
+        Code::Unauthenticated => Cause::TokenExpired,
+        Code::PermissionDenied => Cause::Denied,
+        Code::NotFound if has("lease not found") => Cause::NoLease,
+        Code::DataLoss => Cause::Damaged,
+        // A proxy in front of the cluster has a limit of its own.
+        _ if has("HTTP status code 413") => Cause::RequestTooLarge,
+        Code::InvalidArgument | Code::Unimplemented => Cause::Misused,
+        _ => Cause::Unavailable,
+    }
+}
+
+/// Returns the reason why TLS rejected the other side, if that caused the error. The text contains no secret.
+fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
+    /// The prefix of a TLS alert's message. An alert that arrives late can be recognized only by this text.
+    const ALERT: &str = "received fatal alert: ";
+    let mut next = Some(error);
+    while let Some(error) = next {
+        let io = error.downcast_ref::<std::io::Error>();
+        let inner = io.and_then(std::io::Error::get_ref);
+        let found = error.downcast_ref::<rustls::Error>();
+        if let Some(found) = found.or_else(|| inner?.downcast_ref::<rustls::Error>()) {
+            let judged = matches!(
+                found,
+                rustls::Error::InvalidCertificate(_)
+                    | rustls::Error::NoCertificatesPresented
+                    | rustls::Error::AlertReceived(_)
+                    | rustls::Error::PeerIncompatible(_)
+            );
+            return judged.then(|| found.to_string());
+        }
+        if let Some(said) = inner.map(ToString::to_string).filter(|said| said.starts_with(ALERT)) {
+            return Some(said);
+        }
+        next = error.source();
+    }
+    None
+}
+
+/// Converts an error of etcd's client library to an [`Error`]. `attempt`: what driftless tried to do.
+pub fn fault(attempt: &str, error: &ClientError) -> Error {
+    let cause = cause(error);
+    let (fault, what) = match cause {
+        Cause::Compacted => (Fault::PositionLost, "the cluster has already compacted the requested revision"),
+        Cause::Future => {
+            (Fault::PositionLost, "the cluster has not reached the requested revision: it was restored from a backup")
+        }
+        Cause::TooManyOps => (Fault::Rejected, "the transaction has too many operations (--max-txn-ops)"),
+        Cause::RequestTooLarge => {
+            (Fault::Rejected, "the request is larger than the cluster accepts (--max-request-bytes)")
+        }
+        Cause::AnswerTooLarge => (Fault::Rejected, "one value is larger than 32 MiB"),
+        Cause::NoSpace => (
+            Fault::Transient,
+            "the cluster's quota is used up, so it accepts no writes: compact and defragment it, or raise \
+             --quota-backend-bytes; then run `etcdctl alarm disarm`",
+        ),
+        Cause::Busy => (Fault::Throttled(Duration::from_millis(200)), "the cluster is overloaded"),
+        Cause::AuthOff => (Fault::Refused, "the cluster does not use logins; remove `username` and `password_file`"),
+        Cause::NoUser => (Fault::Refused, "the cluster requires a login; set `username` and `password_file`"),
+        Cause::BadPassword => (Fault::Refused, "the cluster refuses username or password"),
+        Cause::TokenExpired => (Fault::Transient, "the login has expired"),
+        Cause::Denied => (
+            Fault::Refused,
+            "the user lacks permission; grant its role access to `prefix`, and at a destination also to `/driftless/`",
+        ),
+        Cause::Certificate => {
+            (Fault::Refused, "a certificate is refused; check `tls_ca_file`, `tls_cert_file` and `tls_key_file`")
+        }
+        Cause::NoLease => (Fault::Transient, "the lease no longer exists"),
+        Cause::Damaged => (Fault::Corrupt, "the cluster reports that its data is damaged"),
+        Cause::Unavailable => (Fault::Transient, "the cluster does not answer, or is not ready"),
+        Cause::Misused => (Fault::Bug, "etcd does not accept such a request"),
+    };
+    let translated = Error::new(fault, format!("cannot {attempt}: {what}"));
+    match safe_text(error) {
+        Some(said) => translated.because(said),
+        None => translated,
+    }
+}
+
+/// Returns the part of the error's text that cannot contain a key or a value.
+fn safe_text(error: &ClientError) -> Option<String> {
+    let source: &(dyn StdError + 'static) = match error {
+        ClientError::GRpcStatus(status) if status.message().starts_with("etcdserver: ") => {
+            return Some(status.message().to_owned());
+        }
+        ClientError::GRpcStatus(status) => match status.source() {
+            Some(source) => source,
+            None => return Some(format!("gRPC code {:?}", status.code())),
+        },
+        ClientError::TransportError(error) => error,
+        ClientError::IoError(error) => return Some(error.kind().to_string()),
+        _ => return None,
+    };
+    tls(source).or_else(|| Some(root_cause(source)))
+}
+
+/// Returns the error for a peer that did not answer in time. `waited`: how long driftless has waited.
+pub fn timed_out(attempt: &str, waited: Duration) -> Error {
+    Error::transient(format!("cannot {attempt}: no answer within {} ms", waited.as_millis()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(code: Code, text: &str) -> ClientError {
+        ClientError::GRpcStatus(Status::new(code, text))
+    }
+
+    #[test]
+    fn each_server_error_has_its_cause_and_fault() {
+        use Cause::*;
+        for (code, text, wanted, reaction) in [
+            (
+                Code::OutOfRange,
+                "etcdserver: mvcc: required revision has been compacted",
+                Compacted,
+                Fault::PositionLost,
+            ),
+            (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision", Future, Fault::PositionLost),
+            (Code::InvalidArgument, "etcdserver: too many operations in txn request", TooManyOps, Fault::Rejected),
+            (Code::InvalidArgument, "etcdserver: request is too large", RequestTooLarge, Fault::Rejected),
+            (
+                Code::ResourceExhausted,
+                "grpc: received message larger than max (3 vs. 2)",
+                RequestTooLarge,
+                Fault::Rejected,
+            ),
+            (
+                Code::OutOfRange,
+                "Error, decoded message length too large: found 9 bytes, the limit is: 4 bytes",
+                AnswerTooLarge,
+                Fault::Rejected,
+            ),
+            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", NoSpace, Fault::Transient),
+            (Code::InvalidArgument, "etcdserver: user name is empty", NoUser, Fault::Refused),
+            (
+                Code::InvalidArgument,
+                "etcdserver: authentication failed, invalid user ID or password",
+                BadPassword,
+                Fault::Refused,
+            ),
+            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", AuthOff, Fault::Refused),
+            (Code::Unauthenticated, "etcdserver: invalid auth token", TokenExpired, Fault::Transient),
+            (Code::InvalidArgument, "etcdserver: revision of auth store is old", TokenExpired, Fault::Transient),
+            (Code::PermissionDenied, "etcdserver: permission denied", Denied, Fault::Refused),
+            (Code::NotFound, "etcdserver: requested lease not found", NoLease, Fault::Transient),
+            (Code::Unavailable, "etcdserver: no leader", Unavailable, Fault::Transient),
+            (Code::Unavailable, "etcdserver: leader changed", Unavailable, Fault::Transient),
+            (Code::Unknown, "etcdserver: something new", Unavailable, Fault::Transient),
+            (Code::DataLoss, "etcdserver: corrupt cluster", Damaged, Fault::Corrupt),
+        ] {
+            let error = status(code, text);
+            assert_eq!(cause(&error), wanted, "{text}");
+            assert_eq!(fault("do something", &error).fault(), reaction, "{text}");
+        }
+        let busy = status(Code::ResourceExhausted, "etcdserver: too many requests");
+        assert!(matches!(fault("do something", &busy).fault(), Fault::Throttled(_)));
+    }
+
+    #[test]
+    fn only_messages_without_secrets_are_shown() {
+        let said = fault("scan", &status(Code::PermissionDenied, "etcdserver: permission denied")).to_string();
+        assert!(
+            said.starts_with("cannot scan: the user lacks permission")
+                && said.ends_with("etcdserver: permission denied"),
+            "{said}"
+        );
+        for error in [
+            status(Code::Internal, "frame with planted-1"),
+            ClientError::InvalidArgs("planted-1".into()),
+            ClientError::WatchError("planted-1".into()),
+        ] {
+            assert!(!fault("scan", &error).to_string().contains("planted"));
+        }
+    }
+
+    #[test]
+    fn nested_tls_error_is_found() {
+        let refused = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+        let wrapped = std::io::Error::new(std::io::ErrorKind::InvalidData, refused);
+        let status = Status::from_error(Box::new(wrapped));
+        let error = ClientError::GRpcStatus(status);
+        assert_eq!(cause(&error), Cause::Certificate);
+        let said = fault("connect", &error);
+        assert_eq!(said.fault(), Fault::Refused);
+        assert!(said.to_string().contains("UnknownIssuer"), "{said}");
+        let late = std::io::Error::new(std::io::ErrorKind::InvalidData, "received fatal alert: CertificateRequired");
+        let late = ClientError::GRpcStatus(Status::from_error(Box::new(late)));
+        assert_eq!(cause(&late), Cause::Certificate);
+        assert!(fault("connect", &late).to_string().contains("CertificateRequired"));
+    }
+}

@@ -1,0 +1,80 @@
+//! etcd: the keys under one prefix of a cluster, in Teleport's layout or raw.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings`, `options` | reads the configuration; the options of one side |
+//! | `layout` | converts keys and values between a cluster's layout and the common form; pure |
+//! | `body` | the body of a row: value, expiry time, revision; pure |
+//! | `position` | the partition's name, and positions as text; pure |
+//! | `version` | which watch defects a server's version has; pure |
+//! | `fault` | translates every error of the client library |
+//! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
+//! | `lease` | reads when leases expire, with a rate limit and a cache |
+//! | `read`, `store` | reads the current rows: pages, single keys, ranges |
+//! | `cut`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
+//! | `watch` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
+//! | `source` | the control side of a source: reads its head, and opens its stream of changes |
+//! | `check` | checks a cluster before a pipeline uses it |
+//! | `ledger` | the stream records at a destination: keys, values; pure |
+//! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
+//! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
+//! | `grant`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
+//! | `limits` | measures how much one transaction at a destination can hold |
+//!
+//! driftless only reads a source: it never grants, keeps alive or revokes a lease there.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+
+pub mod body;
+pub mod check;
+pub mod connect;
+mod convert;
+mod cut;
+mod endpoint;
+pub mod fault;
+mod grant;
+pub mod layout;
+pub mod lease;
+mod lease_repair;
+mod ledger;
+pub mod limits;
+pub mod options;
+mod page_bounds;
+pub mod position;
+mod read;
+pub mod settings;
+pub mod sink;
+pub mod source;
+pub mod store;
+mod tls;
+mod txn;
+pub mod version;
+pub mod watch;
+mod writer;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub use connect::Cluster;
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+pub use options::{Options, Role};
+pub use sink::EtcdSink;
+pub use source::EtcdSource;
+pub use store::EtcdStore;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("etcd");
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &[],
+    read: settings::read,
+    codec: |largest| Ok(Arc::new(convert::Etcd(largest.clone()))),
+    raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
+    events: None,
+};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

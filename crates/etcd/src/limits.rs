@@ -1,0 +1,210 @@
+//! Measures how much one transaction of a cluster can hold. etcd does not report its limits, so we send requests that
+//! exceed them.
+//!
+//! These requests change no data. To find the limit for operations, we send transactions with different numbers of
+//! comparisons. To find the limit for bytes, we send one oversized request: the server's error names the limit. If we
+//! cannot measure a limit, we assume etcd's default.
+
+use std::sync::Mutex;
+
+use driftless_core::convert::Largest;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Layout;
+use driftless_core::sink::Limits;
+use etcd_client::{Compare, CompareOp, Error as ClientError, Txn};
+
+use super::connect::Cluster;
+use super::fault::{Cause, cause};
+use super::ledger::{self, SLOTS};
+use super::lock;
+
+/// The limits that etcd has by default.
+const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
+/// LIMIT: the largest transaction that driftless sends. A transaction of this size delays the cluster's other requests
+/// by about ten milliseconds. Larger transactions would not make a copy faster.
+const MAX_TXN: TxnSize = TxnSize { ops: 2_048, bytes: 3 << 20 };
+/// How many operations a commit needs besides its changes: for the lane's number and its positions.
+const RECORD_OPS: usize = 1 + SLOTS;
+/// LIMIT: the lowest `--max-txn-ops` that driftless accepts. A transaction needs room for changes besides the lane's
+/// record.
+const LEAST_OPS: usize = 16;
+/// etcd's limit for a gRPC message is this many bytes above its `--max-request-bytes`.
+const GRPC_OVERHEAD: usize = 512 << 10;
+/// LIMIT: bytes of a request reserved for the lane's record and for framing.
+const RECORD: usize = 96 << 10;
+/// LIMIT: bytes of an operation besides its key and value.
+const OP_OVERHEAD: usize = 40;
+/// LIMIT: the smallest item, in bytes, that driftless may skip as too large. If the cluster refuses a smaller item,
+/// driftless assumes that the size is not the cause.
+const MIN_OVERSIZED_ITEM: usize = 64 << 10;
+/// LIMIT: concurrent commits of a lane. The cluster receives the next commit while it writes the previous one to disk.
+pub const IN_FLIGHT: usize = 2;
+
+/// How much one transaction may hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxnSize {
+    /// The number of operations.
+    pub ops: usize,
+    /// The size of the request in bytes.
+    pub bytes: usize,
+}
+
+/// The limits of a cluster, as far as they are known.
+#[derive(Debug, Default)]
+pub struct MeasuredLimits {
+    max_txn: Mutex<Option<TxnSize>>,
+    /// The size of the largest item that the cluster accepts, without the prefix.
+    pub largest: Largest,
+}
+
+impl MeasuredLimits {
+    /// Returns the measured limits, or etcd's defaults if they were not measured.
+    pub fn max_txn(&self) -> TxnSize {
+        lock(&self.max_txn).unwrap_or(ETCD_DEFAULT)
+    }
+
+    /// Measures the limits, unless they are known.
+    pub async fn learn(&self, cluster: &Cluster) -> Result<()> {
+        if lock(&self.max_txn).is_some() {
+            return Ok(());
+        }
+        let max_txn = TxnSize { ops: ops(cluster).await?, bytes: bytes(cluster).await? };
+        if max_txn.ops < LEAST_OPS {
+            return Err(Error::config(format!(
+                "cannot write to the cluster: it accepts only {} operations in one transaction; set etcd's \
+                 --max-txn-ops to {LEAST_OPS} or more",
+                max_txn.ops
+            )));
+        }
+        if max_txn.bytes < MAX_TXN.bytes {
+            self.largest.limit(max_txn.bytes.saturating_sub(cluster.options().prefix.len()));
+        }
+        lock(&self.max_txn).get_or_insert(max_txn);
+        Ok(())
+    }
+
+    /// Lowers the item size limit after the cluster refused a single item of `item` bytes. If the item is too small to
+    /// be the cause, changes nothing and returns false.
+    pub fn refused(&self, item: usize) -> bool {
+        let is_oversized = item >= MIN_OVERSIZED_ITEM;
+        if is_oversized {
+            self.largest.limit(item - 1);
+        }
+        is_oversized
+    }
+
+    /// Lowers the limits after the cluster refused a commit of `txn_size` as too large. This happens if etcd was
+    /// restarted with lower limits. If the commit had too many operations (`too_many`), driftless measures the limits
+    /// again. Otherwise the byte limit drops to half the size of the commit.
+    pub fn shrink(&self, too_many: bool, txn_size: TxnSize) {
+        let known = self.max_txn();
+        *lock(&self.max_txn) = match too_many {
+            true => None,
+            false => Some(TxnSize { bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10), ..known }),
+        };
+    }
+}
+
+/// Returns the size of an item as it is stored, without the prefix, in bytes.
+pub fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
+    // Base64 turns three bytes into four.
+    let value = if layout == Layout::Teleport { value.len().div_ceil(3) * 4 } else { value.len() };
+    key.len() + value
+}
+
+/// Returns how many of the source's changes one commit can take. `prefix`: the length of the prefix. `most_bytes`: the
+/// configured limit for a request.
+pub fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Option<usize>) -> Limits {
+    let changes = max_txn.ops.saturating_sub(RECORD_OPS).max(1);
+    let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
+    let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));
+    // Base64 turns three bytes into four.
+    let bytes = if layout == Layout::Teleport { bytes / 4 * 3 } else { bytes };
+    Limits { changes, bytes: bytes.max(4 << 10), stage: false, in_flight: IN_FLIGHT }
+}
+
+/// Measures how many operations a transaction can have, up to [`MAX_TXN`].
+async fn ops(cluster: &Cluster) -> Result<usize> {
+    if accepts_ops(cluster, MAX_TXN.ops).await? {
+        return Ok(MAX_TXN.ops);
+    }
+    // The highest count known to be accepted, and the lowest known to be refused. Nearly every server has the default.
+    let (mut least, mut most) = (0, MAX_TXN.ops);
+    for next in [ETCD_DEFAULT.ops, ETCD_DEFAULT.ops + 1] {
+        if most > next {
+            if accepts_ops(cluster, next).await? { least = next } else { most = next }
+        }
+    }
+    while most - least > 1 {
+        let next = usize::midpoint(least, most);
+        if accepts_ops(cluster, next).await? { least = next } else { most = next }
+    }
+    Ok(least)
+}
+
+async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
+    const ATTEMPT: &str = "find out how many operations a transaction may have";
+    let compare = Compare::version(ledger::streams(), CompareOp::Equal, 0);
+    match cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().when(vec![compare.clone(); count]))).await? {
+        Ok(_) => Ok(true),
+        Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => Ok(false),
+        Err(error) => Err(cluster.fault(ATTEMPT, &error)),
+    }
+}
+
+/// Measures how many bytes a request can have, up to [`MAX_TXN`].
+async fn bytes(cluster: &Cluster) -> Result<usize> {
+    let compare = Compare::value(ledger::streams(), CompareOp::Equal, vec![0; MAX_TXN.bytes + GRPC_OVERHEAD]);
+    let answer = cluster.once("find out how large a transaction may be", |live| live.txn(Txn::new().when([compare])));
+    Ok(match answer.await {
+        Ok(Ok(_)) => MAX_TXN.bytes,
+        Ok(Err(ClientError::GRpcStatus(status))) => parse_limit(status.message())
+            .map_or(ETCD_DEFAULT.bytes, |bytes| bytes.saturating_sub(GRPC_OVERHEAD).min(MAX_TXN.bytes)),
+        // Without an answer, assume the default limit, which nearly every server has.
+        Ok(Err(_)) | Err(_) => ETCD_DEFAULT.bytes,
+    })
+}
+
+/// Reads the limit from a server's refusal: `grpc: received message larger than max (4 vs. 2)`.
+fn parse_limit(message: &str) -> Option<usize> {
+    let (_, numbers) = message.split_once("larger than max (")?;
+    numbers.split_once(" vs. ")?.1.strip_suffix(')')?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_limit_is_read_from_the_refusal() {
+        assert_eq!(parse_limit("grpc: received message larger than max (3670064 vs. 2097152)"), Some(2_097_152));
+        for other in ["", "larger than max (", "larger than max (1 vs. )", "larger than max (1 vs. 2"] {
+            assert_eq!(parse_limit(other), None);
+        }
+    }
+
+    #[test]
+    fn full_commit_fits_the_server_limits() {
+        for max_txn in [ETCD_DEFAULT, MAX_TXN, TxnSize { ops: 16, bytes: 300_000 }] {
+            for (layout, prefix) in [(Layout::Raw, 1), (Layout::Teleport, 200)] {
+                let limits = limits(max_txn, layout, prefix, None);
+                assert!(limits.changes + RECORD_OPS <= max_txn.ops && !limits.stage);
+                let values = if layout == Layout::Raw { limits.bytes } else { limits.bytes.div_ceil(3) * 4 };
+                let request = values + limits.changes * (prefix + OP_OVERHEAD) + RECORD;
+                assert!(request <= max_txn.bytes + 4, "{max_txn:?}: {request}");
+            }
+        }
+        let less = limits(ETCD_DEFAULT, Layout::Raw, 1, Some(500_000));
+        assert!(less.bytes < 500_000 && less.changes == 119);
+    }
+
+    #[test]
+    fn limits_shrink_after_a_refusal() {
+        let measured = MeasuredLimits::default();
+        assert_eq!(measured.max_txn(), ETCD_DEFAULT);
+        measured.shrink(false, TxnSize { ops: 9, bytes: 1_000_000 });
+        assert_eq!(measured.max_txn(), TxnSize { bytes: 500_000, ..ETCD_DEFAULT });
+        measured.shrink(true, ETCD_DEFAULT);
+        assert_eq!(measured.max_txn(), ETCD_DEFAULT);
+    }
+}

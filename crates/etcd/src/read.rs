@@ -1,0 +1,260 @@
+//! Reads rows from a cluster, by range or by key. A reader reads either at the newest revision or at a fixed revision.
+//!
+//! etcd limits a page by keys, not by bytes. So the reader chooses a page's key count from the size of recent rows. A
+//! read at the newest revision sees every write that finished before the request. If a row's lease has already ended,
+//! the reader reads the row again, because another write may have given the key a newer lease.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Op};
+use driftless_core::telemetry;
+use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
+use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
+
+use super::connect::{Cluster, MAX_ANSWER, Reply};
+use super::fault::{Cause, cause};
+use super::layout::Keys;
+use super::lease::{self, LeaseEnd, Leases};
+use super::page_bounds::{Answer, Branches};
+use super::{body, lock};
+
+/// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
+/// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
+const MAX_KEYS: usize = 500;
+/// LIMIT: bytes of one page, so that the answer stays far below [`MAX_ANSWER`] even if its values turn out large.
+const PAGE_BYTES: usize = 1 << 20;
+/// LIMIT: operations per transaction, etcd's default. If the server refuses that many, the reader sends fewer.
+const MAX_OPS: usize = 128;
+
+/// Reads rows of one prefix.
+#[derive(Clone)]
+pub(super) struct Reader {
+    pub(super) cluster: Cluster,
+    pub(super) keys: Arc<Keys>,
+    pub(super) leases: Leases,
+    /// The revision to read at; `None`: the newest.
+    at: Option<i64>,
+    guess: Arc<Mutex<Estimates>>,
+    branches: Arc<Mutex<Branches>>,
+}
+
+/// Estimates for the size of the next request.
+#[derive(Clone, Copy, Debug)]
+struct Estimates {
+    /// The expected size of a row in bytes.
+    row: usize,
+    /// How many operations the server accepts in one transaction.
+    ops: usize,
+    /// Whether unreadable values were already reported.
+    reported: bool,
+}
+
+impl Cluster {
+    /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
+    /// taken over the address.
+    pub async fn current_id(&self) -> Result<u64> {
+        Reader::new(self).newest().await.map(|(cluster, _)| cluster)
+    }
+}
+
+impl Reader {
+    pub(super) fn new(cluster: &Cluster) -> Self {
+        let options = cluster.options();
+        Self {
+            cluster: cluster.clone(),
+            keys: Arc::new(Keys::new(options.layout, options.prefix.as_bytes())),
+            leases: Leases::new(cluster),
+            at: None,
+            // LIMIT: the first guess is high, so the first page is small. Its rows then correct the guess.
+            guess: Arc::new(Mutex::new(Estimates { row: 8 << 10, ops: MAX_OPS, reported: false })),
+            branches: Arc::default(),
+        }
+    }
+
+    /// Returns a copy of this reader that reads at `revision`, or at the newest revision for `None`.
+    pub(super) fn at(&self, revision: Option<i64>) -> Self {
+        Self { at: revision, ..self.clone() }
+    }
+
+    fn guess<T>(&self, f: impl FnOnce(&mut Estimates) -> T) -> T {
+        f(&mut lock(&self.guess))
+    }
+
+    /// Asks for the cluster's identity and its newest revision.
+    pub(super) async fn newest(&self) -> Result<(u64, i64)> {
+        const ATTEMPT: &str = "read the newest revision";
+        let (key, options) = (self.keys.first(b""), GetOptions::new().with_count_only());
+        let answer = self.cluster.ask(ATTEMPT, |live| live.get(key.clone(), options.clone())).await?;
+        let headless = || Error::corrupt(format!("cannot {ATTEMPT}: the response has no header"));
+        let header = answer.header().ok_or_else(headless)?;
+        Ok((header.cluster_id(), header.revision()))
+    }
+
+    /// Tries to read at `revision`. If the revision is compacted or in the future, the inner result has etcd's error.
+    pub(super) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
+        let options = GetOptions::new().with_count_only().with_revision(revision);
+        Ok(self.get_once(attempt, &self.keys.first(b""), &options).await?.map(drop))
+    }
+
+    /// Returns the number of stored keys from `from` to `end` (exclusive), and the first of them.
+    pub(super) async fn count(&self, from: Vec<u8>, end: Vec<u8>) -> Result<(u64, Option<Vec<u8>>)> {
+        let options = self.options().with_keys_only().with_limit(1).with_range(end);
+        let mut answer =
+            self.get_once("count keys", &from, &options).await?.map_err(|e| self.failed("count keys", &e))?;
+        let count = u64::try_from(answer.count()).unwrap_or_default();
+        Ok((count, answer.0.kvs.pop().map(|row| row.key)))
+    }
+
+    /// Reads a page of rows, which begins at the stored key `from` and has up to about `bytes` bytes. It may be empty.
+    /// Also returns the key at which the next page begins, unless this is the last page before `end`.
+    pub(super) async fn page(
+        &self,
+        from: &[u8],
+        end: &[u8],
+        bytes: usize,
+    ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
+        const ATTEMPT: &str = "scan keys";
+        let branch = lock(&self.branches).take(from);
+        loop {
+            let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, MAX_KEYS));
+            let until = branch.until(from, end);
+            let options = self.options().with_limit(i64::try_from(limit).unwrap_or(1)).with_range(until.clone());
+            match self.get_once(ATTEMPT, from, &options).await? {
+                Ok(answer) => {
+                    let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
+                    self.learn(&rows);
+                    let keys = rows.first().zip(rows.last()).map(|(first, last)| (&first.key[..], &last.key[..]));
+                    let next = lock(&self.branches).next(branch, Answer { until, keys, more, count }, end);
+                    return Ok((rows, next));
+                }
+                Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {
+                    self.guess(|guess| guess.row = (MAX_ANSWER / limit).max(guess.row) * 2);
+                }
+                Err(error) => return Err(self.failed(ATTEMPT, &error)),
+            }
+        }
+    }
+
+    /// Reads the rows of these stored keys, in any order. Leaves out keys that do not exist.
+    pub(super) async fn rows(&self, stored: &[Vec<u8>]) -> Result<Vec<PbKeyValue>> {
+        const ATTEMPT: &str = "read keys";
+        let mut found = Vec::new();
+        let mut left = stored;
+        while !left.is_empty() {
+            let count = self.guess(|guess| (MAX_ANSWER / 4 / guess.row).clamp(1, guess.ops)).min(left.len());
+            let (now, later) = left.split_at(count);
+            let gets: Vec<TxnOp> = now.iter().map(|key| TxnOp::get(key.clone(), Some(self.options()))).collect();
+            match self.cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().and_then(gets.clone()))).await? {
+                Ok(answer) => {
+                    found.extend(ranges(answer).into_iter().flatten());
+                    left = later;
+                }
+                Err(error) if count > 1 => match cause(&error) {
+                    Cause::TooManyOps | Cause::RequestTooLarge => self.guess(|guess| guess.ops = count / 2),
+                    Cause::AnswerTooLarge => self.guess(|guess| guess.row = (MAX_ANSWER / count).max(guess.row) * 2),
+                    _ => return Err(self.failed(ATTEMPT, &error)),
+                },
+                Err(error) => return Err(self.failed(ATTEMPT, &error)),
+            }
+        }
+        self.learn(&found);
+        Ok(found)
+    }
+
+    /// Appends rows to a batch, in their order, as puts.
+    pub(super) async fn push(&self, mut rows: Vec<PbKeyValue>, batch: &mut Batch, table: u16) -> Result<()> {
+        // Rows of another layout are dropped first, because they need no expiry.
+        rows.retain(|row| self.keys.key(&row.key).is_some());
+        let mut ends = self.leases.ends(&leases_of(rows.iter())).await?;
+        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>| ends.get(&row.lease) == Some(&LeaseEnd::Gone);
+        let again: Vec<Vec<u8>> = rows.iter().filter(|row| gone(row, &ends)).map(|row| row.key.clone()).collect();
+        if !again.is_empty() {
+            let present = self.at(None);
+            let mut newer: HashMap<_, _> =
+                present.rows(&again).await?.into_iter().map(|row| (row.key.clone(), row)).collect();
+            ends.extend(self.leases.ends(&leases_of(newer.values())).await?);
+            let newest = |row: PbKeyValue| if gone(&row, &ends) { newer.remove(&row.key) } else { Some(row) };
+            rows = rows.into_iter().filter_map(newest).collect();
+        }
+        let (mut bytes, mut unreadable) = (Vec::new(), 0);
+        for row in &rows {
+            let Some(key) = self.keys.key(&row.key) else { continue };
+            bytes.clear();
+            if self.body(row, &ends, &mut bytes)? {
+                batch.push(Op::Put, false, table, key, &bytes, 0);
+            } else {
+                unreadable += 1;
+            }
+        }
+        self.report_unreadable(unreadable);
+        Ok(())
+    }
+
+    /// Appends the body of a row to `out`. Returns false if the row's value cannot be read.
+    pub(super) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, out: &mut Vec<u8>) -> Result<bool> {
+        let (expires, granted) = match ends.get(&row.lease) {
+            _ if row.lease == 0 => (None, 0),
+            Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
+            Some(LeaseEnd::Gone) | None => (Some(lease::imminent_end()?), 0),
+        };
+        body::begin(expires, row.mod_revision, granted, out);
+        Ok(self.keys.value(&row.value, out))
+    }
+
+    /// Reports how many rows had a value that could not be read.
+    pub(super) fn report_unreadable(&self, unreadable: u64) {
+        if unreadable > 0 {
+            let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
+            telemetry::unreadable(&self.cluster.options().stream, unreadable, first);
+        }
+    }
+
+    /// Returns how many rows to read at once, to get about `bytes` bytes.
+    pub(super) fn at_once(&self, bytes: usize) -> usize {
+        self.guess(|guess| (bytes / guess.row).clamp(1, guess.ops))
+    }
+
+    fn options(&self) -> GetOptions {
+        // Revision 0 is the newest.
+        GetOptions::new().with_revision(self.at.unwrap_or(0))
+    }
+
+    async fn get_once(&self, attempt: &str, from: &[u8], options: &GetOptions) -> Result<Reply<GetResponse>> {
+        self.cluster.try_ask(attempt, |live| live.get(from.to_vec(), options.clone())).await
+    }
+
+    /// Translates an error. If this reader reads at a fixed revision that is now compacted, the error is transient: the
+    /// caller continues at a newer revision. Rows that were already read stay valid, because the watch delivers their
+    /// later changes.
+    fn failed(&self, attempt: &str, error: &ClientError) -> Error {
+        match (cause(error), self.at) {
+            (Cause::Compacted, Some(revision)) => Error::transient(format!(
+                "cannot {attempt}: the cluster compacted revision {revision} during the read; retrying with a newer one"
+            )),
+            _ => self.cluster.fault(attempt, error),
+        }
+    }
+
+    fn learn(&self, rows: &[PbKeyValue]) {
+        let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len() + 64).sum();
+        if let Some(row) = bytes.checked_div(rows.len()) {
+            // The guess rises at once and falls slowly: unexpectedly large rows cost memory, small ones only time.
+            self.guess(|guess| guess.row = row.max((guess.row * 3 + row) / 4));
+        }
+    }
+}
+
+fn leases_of<'a>(rows: impl Iterator<Item = &'a PbKeyValue>) -> BTreeSet<i64> {
+    rows.map(|row| row.lease).filter(|lease| *lease != 0).collect()
+}
+
+/// Returns the rows that each read of a transaction has found.
+pub(super) fn ranges(answer: TxnResponse) -> Vec<Vec<PbKeyValue>> {
+    let range = |part: PbTxnOpResponse| match part {
+        PbTxnOpResponse::ResponseRange(PbRangeResponse { kvs, .. }) => Some(kvs),
+        _ => None,
+    };
+    answer.0.responses.into_iter().filter_map(|part| part.response.and_then(range)).collect()
+}

@@ -1,0 +1,236 @@
+//! Reads the configuration keys of an etcd backend: Teleport's own keys, and those that driftless adds.
+//!
+//! Peers become full URLs here, so that all other code sees one form. Unless `insecure` is set, each peer's certificate
+//! is verified, and no data crosses a network unencrypted.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::convert::columns::{Columns, ItemColumns};
+use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::error::Result;
+use driftless_core::model::{Backend, Layout, is_loopback};
+use driftless_core::yaml::Section;
+use serde_json::Value;
+
+use crate::{BACKEND, Options, Role, body, endpoint};
+
+/// The settings of one side.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdSettings {
+    /// The prefix of every key. In Teleport's layout it begins with a slash. In the raw layout it is exactly as
+    /// configured. `None`: this is a raw destination that uses the source's prefix.
+    pub prefix: Option<String>,
+    /// All other options, without stream and prefix.
+    pub options: Options,
+}
+
+/// The prefix of driftless' own records in a destination. It never holds data.
+const OURS: &str = "/driftless/";
+
+pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+    // These control Teleport's own cache and client pool.
+    keys.accept(&["buffer_size", "client_pool_size"]);
+    let (layout, insecure) = (keys.layout()?, keys.boolean("insecure")?.unwrap_or(false));
+    let file = |key| Ok(keys.text(key)?.filter(|path| !path.is_empty()).map(PathBuf::from));
+    let both = |one: &'static str, other: &'static str, has_one: bool, has_other: bool| match (has_one, has_other) {
+        (true, false) => Err(keys.wrong(one, format!("needs `{other}` beside it"))),
+        (false, true) => Err(keys.wrong(other, format!("needs `{one}` beside it"))),
+        _ => Ok(()),
+    };
+    let mut options = Options::new("", Role::Source, &peers(&keys, insecure)?, "");
+    options.timing = keys.context.timing;
+    let prefix = prefix(&keys, layout, side)?;
+    (options.layout, options.insecure) = (layout, insecure);
+    let (certificate, key) = (file("tls_cert_file")?, file("tls_key_file")?);
+    options.authorities = file("tls_ca_file")?;
+    let (user, password) = (keys.text("username")?.filter(|name| !name.is_empty()), file("password_file")?);
+    options.dial_timeout = dial_timeout(&keys)?.unwrap_or(options.timing.limits.connect);
+    let bytes = keys.number("etcd_max_client_msg_size_bytes", 0, i64::from(i32::MAX))?;
+    options.max_message = bytes.and_then(|bytes| usize::try_from(bytes).ok()).filter(|bytes| *bytes > 0);
+    let budget = keys.number("lease_budget", 1, 100_000)?.and_then(|requests| u32::try_from(requests).ok());
+    options.lease_budget = budget.unwrap_or(options.lease_budget);
+    both("tls_cert_file", "tls_key_file", certificate.is_some(), key.is_some())?;
+    both("username", "password_file", user.is_some(), password.is_some())?;
+    (options.identity, options.user) = (certificate.zip(key), user.zip(password));
+    keys.finish()?;
+    Ok(Arc::new(EtcdSettings { prefix, options }))
+}
+
+impl Settings for EtcdSettings {
+    fn backend(&self) -> Backend {
+        BACKEND
+    }
+
+    fn layout(&self) -> Layout {
+        self.options.layout
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(ItemColumns(body::to_item)))
+    }
+
+    fn equals(&self, other: &dyn Settings) -> bool {
+        settings_of(other) == Some(self)
+    }
+
+    /// Source and destination may be the same cluster if their prefixes do not overlap.
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        let other = settings_of::<Self>(other)?;
+        let is_one = self.options.peers.iter().any(|peer| other.options.peers.contains(peer));
+        (is_one && !self.is_apart(other)).then_some("keys of one cluster")
+    }
+
+    fn traits(&self) -> SourceTraits {
+        let extent = self.prefix.iter().map(|prefix| format!("prefix {prefix:?}")).collect();
+        SourceTraits { forgets: true, extent, ..SourceTraits::default() }
+    }
+
+    /// Returns the destination's prefix as text. driftless records it, and refuses to continue if the prefix changes
+    /// later. Otherwise it would write a second copy under the new prefix, and never delete the first.
+    fn written_part(&self, source: &dyn Settings) -> String {
+        let source = settings_of::<Self>(source).map(|source| source.prefix.as_deref().unwrap_or_default());
+        self.prefix.as_deref().or(source).map_or_else(String::new, |prefix| format!(", under {prefix:?}"))
+    }
+
+    fn storage(&self) -> Vec<(&'static str, Value)> {
+        let Options { peers, identity, authorities, user, insecure, max_message, .. } = &self.options;
+        let mut keys = vec![("peers", peers.as_slice().into()), ("prefix", self.prefix.as_deref().into())];
+        let mut file = |key, path: &Path| keys.push((key, path.display().to_string().into()));
+        if let Some((certificate, private)) = identity {
+            file("tls_cert_file", certificate);
+            file("tls_key_file", private);
+        }
+        authorities.iter().for_each(|path| file("tls_ca_file", path));
+        user.iter().for_each(|(_, path)| file("password_file", path));
+        keys.extend(user.iter().map(|(name, _)| ("username", name.as_str().into())));
+        keys.extend(insecure.then(|| ("insecure", true.into())));
+        keys.extend(max_message.map(|bytes| ("etcd_max_client_msg_size_bytes", bytes.into())));
+        keys
+    }
+
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, pipeline, side)
+    }
+}
+
+impl EtcdSettings {
+    /// Returns whether the two prefixes do not overlap, so that source and destination can share one cluster.
+    pub(super) fn is_apart(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
+        let (ours, theirs) = (ours.or(theirs).unwrap_or_default(), theirs.or(ours).unwrap_or_default());
+        !ours.starts_with(theirs) && !theirs.starts_with(ours)
+    }
+}
+
+fn peers(keys: &Section<'_>, insecure: bool) -> Result<Vec<String>> {
+    const EXPECTED: &str = "must be a list of addresses such as [\"https://etcd-1:2379\"]";
+    let named = keys.texts("peers")?.unwrap_or_default();
+    if named.is_empty() {
+        // The error can name the key's line only if the key is there.
+        return Err(if keys.has("peers") {
+            keys.wrong("peers", EXPECTED)
+        } else {
+            keys.missing("peers", "a list of addresses such as [\"https://etcd-1:2379\"]")
+        });
+    }
+    let mut peers = Vec::with_capacity(named.len());
+    for text in named {
+        let (scheme, rest) = match text.split_once("://") {
+            Some((scheme @ ("http" | "https"), rest)) => (scheme, rest),
+            Some(_) => return Err(keys.wrong("peers", EXPECTED)),
+            None => (if insecure { "http" } else { "https" }, text.as_str()),
+        };
+        let (host, port) = address(rest).ok_or_else(|| keys.wrong("peers", EXPECTED))?;
+        if scheme == "http" && !insecure && !is_loopback(host) {
+            let what = "names a peer on another machine with `http://`, which sends secrets unencrypted; use \
+                        `https://`, or set `insecure: true`";
+            return Err(keys.wrong("peers", what));
+        }
+        let peer = format!("{scheme}://{host}:{port}");
+        if !peers.contains(&peer) {
+            peers.push(peer);
+        }
+    }
+    if peers.iter().any(|peer| peer.starts_with("http:")) && keys.has_value("tls_cert_file") {
+        let what = "has no effect on an `http://` address in `peers`; use `https://` there";
+        return Err(keys.wrong("tls_cert_file", what));
+    }
+    Ok(peers)
+}
+
+/// Returns host and port of an address without a scheme. The default is etcd's own port.
+fn address(text: &str) -> Option<(&str, u16)> {
+    let text = text.strip_suffix('/').unwrap_or(text);
+    let name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let (host, rest) = match text.strip_prefix('[') {
+        Some(inner) => {
+            let end = inner.find(']')?;
+            inner[..end].parse::<std::net::Ipv6Addr>().ok()?;
+            text.split_at(end + 2)
+        }
+        None => text.split_at(text.find(':').unwrap_or(text.len())),
+    };
+    let port = match rest.strip_prefix(':') {
+        Some(port) => port.parse().ok().filter(|port| *port > 0)?,
+        None if rest.is_empty() => 2379,
+        None => return None,
+    };
+    let plain = host.starts_with('[') || (!host.is_empty() && host.chars().all(name));
+    plain.then_some((host, port))
+}
+
+fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<String>> {
+    const MEANING: &str = "the beginning of every key, such as /teleport/";
+    let prefix = match (layout, side) {
+        (Layout::Teleport, _) => {
+            let prefix = keys.required("prefix", MEANING)?;
+            // Like Teleport, adds a missing first slash, and leaves the rest as it is, even two slashes.
+            Some(if prefix.starts_with('/') { prefix } else { format!("/{prefix}") })
+        }
+        (Layout::Raw, Side::Sink) => keys.text("prefix")?,
+        (Layout::Raw, _) => Some(keys.text("prefix")?.ok_or_else(|| {
+            keys.missing("prefix", "the beginning of every key to copy; \"\" copies every key of the cluster")
+        })?),
+    };
+    // In Teleport's layout, the rest of a key begins with a slash.
+    let after = if layout == Layout::Teleport { "/" } else { "" };
+    if prefix.as_ref().is_some_and(|prefix| format!("{prefix}{after}").starts_with(OURS)) {
+        return Err(keys.wrong("prefix", format!("is under {OURS}, where driftless keeps its own records")));
+    }
+    Ok(prefix)
+}
+
+fn dial_timeout(keys: &Section<'_>) -> Result<Option<Duration>> {
+    match keys.duration("dial_timeout")? {
+        Some(Duration::ZERO) => Err(keys.wrong("dial_timeout", "must be longer than 0s")),
+        timeout => Ok(timeout),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_a_host_with_an_optional_port() {
+        for (text, wanted) in [
+            ("a", Some(("a", 2379))),
+            ("a:1", Some(("a", 1))),
+            ("etcd-1.example.com:2379/", Some(("etcd-1.example.com", 2379))),
+            ("[::1]:9", Some(("[::1]", 9))),
+            ("[::1]", Some(("[::1]", 2379))),
+            ("user:secret@a:1", None),
+            ("a:0", None),
+            ("a:70000", None),
+            ("a/v3", None),
+            ("", None),
+            (":1", None),
+            ("[::1", None),
+            ("[planted]", None),
+        ] {
+            assert_eq!(address(text), wanted, "{text}");
+        }
+    }
+}

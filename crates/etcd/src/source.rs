@@ -1,0 +1,60 @@
+//! The control side of a source: reads its head, and opens its stream of changes.
+
+use std::sync::Arc;
+
+use driftless_core::model::Checkpoint;
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+
+use super::connect::Cluster;
+use super::position;
+use super::read::Reader;
+use super::watch::{self, Shared};
+
+/// The control side of a source: one prefix of a cluster.
+pub struct EtcdSource {
+    reader: Reader,
+    shared: Arc<Shared>,
+}
+
+impl EtcdSource {
+    /// Creates the source for the prefix of this cluster. Connects to nothing yet.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self { reader: Reader::new(cluster), shared: Arc::default() }
+    }
+}
+
+impl Source for EtcdSource {
+    driftless_core::without!(repin, kept, keep, is_near_limit);
+
+    /// Returns the source's newest position. A lease renewal counts as a change, but only the tail's polling finds it.
+    /// So this function first waits until the tail has polled its pending leases.
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async {
+            let (cluster, revision) = self.reader.newest().await?;
+            self.shared.raise_target(revision);
+            self.shared.settled().await;
+            let newest = position::position(revision);
+            let head = self.shared.delivered().filter(|delivered| *delivered > newest).unwrap_or(newest);
+            Ok([(position::partition(cluster), head)].into_iter().collect())
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async {
+            let (cluster, revision) = self.reader.newest().await?;
+            Ok([(position::partition(cluster), position::position(revision))].into_iter().collect())
+        })
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let tail = watch::tail::open(&self.reader, &self.shared, from, pool).await?;
+            Ok(Box::new(tail) as Box<dyn Tail>)
+        })
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.shared.warning(self.reader.cluster.options().lease_budget)
+    }
+}

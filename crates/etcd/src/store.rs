@@ -1,0 +1,166 @@
+//! Reads the current rows under one prefix of a cluster, in key order.
+//!
+//! A page begins right after the last key of the page before (that key and a zero byte). So no key is skipped, even if
+//! clients add and delete keys meanwhile.
+//!
+//! A frozen store reads every page at one revision. If the cluster compacts that revision, reads fail. The caller then
+//! freezes the store again and continues after the last key.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Layout, Position, Table};
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Store, between, bounds};
+
+use super::connect::Cluster;
+use super::cut::cuts;
+use super::options::Role;
+use super::read::Reader;
+
+/// LIMIT: the most ranges of a scan, even if the caller asks for more.
+const MAX_RANGES: usize = 1024;
+
+/// Reads the rows under one prefix of a cluster.
+pub struct EtcdStore {
+    reader: Reader,
+    table: Arc<Table>,
+}
+
+impl EtcdStore {
+    /// Creates the store for the prefix of this cluster. Connects to nothing yet.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self { reader: Reader::new(cluster), table: Arc::default() }
+    }
+
+    async fn cut(&self, count: usize) -> Result<Vec<Range>> {
+        let keys = &self.reader.keys;
+        let whole = (keys.first(b""), keys.end(b""));
+        let depth = self.reader.cluster.options().prefix.len();
+        let ask = |from, end| self.reader.count(from, end);
+        let stored = cuts(whole, depth, count.clamp(1, MAX_RANGES), ask).await?;
+        let found = stored.iter().filter_map(|stored| keys.key(stored)).filter(|key| !key.is_empty());
+        let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(found).chain([&b""[..]]).collect();
+        Ok(ends.windows(2).map(|pair| self.named(between(pair[0], pair[1]))).collect())
+    }
+
+    fn named(&self, name: String) -> Range {
+        Range { name, table: Arc::clone(&self.table) }
+    }
+
+    async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+        let keys = &self.reader.keys;
+        let (from, to) = bounds_of(&range.name)?;
+        let after = after.boundary().ok_or_else(|| Error::bug("cannot scan keys: the range was read to its end"))?;
+        let mut next = keys.first(&from);
+        // If `after` is empty or before the range, the scan starts at the beginning of the range.
+        if !after.is_empty() && *after >= *from {
+            next = keys.next(after);
+        }
+        let end = keys.end(&to);
+        let table = batch.table(&self.table);
+        loop {
+            let wanted = fill_bytes.saturating_sub(batch.bytes());
+            let (rows, next_page) = self.reader.page(&next, &end, wanted).await?;
+            self.reader.push(rows, &mut batch, table).await?;
+            let Some(next_page) = next_page else {
+                batch.mark(Position::End);
+                return Ok(batch);
+            };
+            next = next_page;
+            if batch.bytes() >= fill_bytes
+                && let Some(last) = batch.len().checked_sub(1)
+                && !batch.row(last).key.is_empty()
+            {
+                let last = Position::at(batch.row(last).key);
+                batch.mark(last);
+                return Ok(batch);
+            }
+        }
+    }
+}
+
+impl Store for EtcdStore {
+    driftless_core::without!(stamp, visible);
+
+    fn begin(&self) -> Fut<'_, ()> {
+        Box::pin(async {
+            let options = self.reader.cluster.options();
+            if options.role == Role::Sink {
+                return Ok(());
+            }
+            let (from, end) = (self.reader.keys.first(b""), self.reader.keys.end(b""));
+            match self.reader.count(from, end).await? {
+                // Only a warning: another program owns these keys, and may write the first one later.
+                (0, _) if options.layout == Layout::Raw => {
+                    let (stream, prefix) = (&options.stream, &options.prefix);
+                    tracing::warn!(%stream, ?prefix, "there is no key under the prefix; check that `prefix` is right");
+                    Ok(())
+                }
+                (0, _) => Err(Error::refused(format!(
+                    "cannot copy the keys under {:?}: there are none; set `prefix` as in Teleport's configuration",
+                    options.prefix
+                ))),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async {
+            self.reader.newest().await?;
+            Ok(vec![Arc::clone(&self.table)])
+        })
+    }
+
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(self.cut(count))
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async move {
+            bounds_of(name)?;
+            Ok(self.named(name.to_owned()))
+        })
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        Box::pin(self.fill(range, after, batch, fill_bytes))
+    }
+
+    fn get<'a>(&'a self, _: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let stored: Vec<Vec<u8>> = keys.iter().map(|key| self.reader.keys.stored(key)).collect();
+            let rows = self.reader.rows(&stored).await?;
+            let table = batch.table(&self.table);
+            self.reader.push(rows, &mut batch, table).await?;
+            Ok(batch)
+        })
+    }
+
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+        Box::pin(async {
+            let (_, revision) = self.reader.newest().await?;
+            let reader = self.reader.at(Some(revision));
+            Ok(Some(Box::new(Self { reader, table: Arc::clone(&self.table) }) as Box<dyn Store>))
+        })
+    }
+}
+
+fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+    // The error does not repeat the name of the range, because that name contains keys.
+    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of etcd keys"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_range_name_is_refused_without_showing_it() {
+        for broken in ["", "2f", "2f..3", "xx..yy", "é..", "2f...."] {
+            let said = bounds_of(broken).unwrap_err().to_string();
+            assert!(broken.is_empty() || !said.contains(broken), "{said}");
+        }
+    }
+}

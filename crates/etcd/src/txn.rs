@@ -1,0 +1,270 @@
+//! Converts a commit's changes into operations of one transaction. Pure: the caller passes the clock and the leases.
+//!
+//! Invariants: no key appears in two operations, because etcd refuses that. No operation overwrites driftless' own
+//! records. A put of a row that has already expired becomes a delete. Otherwise the expired row could stay forever, or
+//! reappear.
+
+use std::collections::{BTreeSet, HashMap};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Changes, Layout, Micros, Op, Row};
+use etcd_client::{DeleteOptions, PutOptions, TxnOp};
+
+use super::body::Body;
+use super::grant::{Bucket, bucket};
+use super::layout::{Keys, OURS};
+
+/// What a commit does with one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KeyWrite<'a> {
+    Delete,
+    Put(&'a [u8], Option<Bucket>),
+}
+
+/// The changes of a commit, folded so that there is at most one per key.
+pub struct Folded<'a> {
+    keys: &'a Keys,
+    /// Stored keys, each with what happens to it.
+    rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
+    /// Whether the commit clears the destination: it deletes all keys of the layout, except those that it writes.
+    pub clears: bool,
+    /// The buckets of expiry times for which the rows need a lease.
+    pub buckets: BTreeSet<Bucket>,
+}
+
+impl<'a> Folded<'a> {
+    /// Folds the changes of a commit to at most one per key. `now`: the time of the write, which decides what has
+    /// expired.
+    pub fn of(changes: &'a Changes, keys: &'a Keys, now: Micros) -> Result<Self> {
+        let mut folded = Self { keys, rows: Vec::new(), clears: false, buckets: BTreeSet::new() };
+        let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
+        for row in changes.iter() {
+            if row.op == Op::Clear {
+                if keys.layout() == Layout::Raw {
+                    return Err(Error::bug("cannot write changes: a raw etcd source must not clear the destination"));
+                }
+                folded.clears = true;
+                folded.rows.clear();
+                index.clear();
+                continue;
+            }
+            let what = what(row, keys.layout(), now)?;
+            match index.get(row.key) {
+                Some(&at) => folded.rows[at].1 = what,
+                None => {
+                    index.insert(row.key, folded.rows.len());
+                    folded.rows.push((stored(row.key, keys)?, what));
+                }
+            }
+        }
+        let buckets = folded.rows.iter().filter_map(|(_, what)| match what {
+            KeyWrite::Put(_, bucket) => *bucket,
+            KeyWrite::Delete => None,
+        });
+        folded.buckets = buckets.collect();
+        Ok(folded)
+    }
+
+    /// Returns an upper bound for the number of operations that the changes need. If the commit clears the destination,
+    /// this includes the range deletes between the written keys.
+    pub fn len(&self) -> usize {
+        let puts = self.rows.iter().filter(|(_, what)| *what != KeyWrite::Delete).count();
+        if self.clears { 2 * puts + 1 } else { self.rows.len() }
+    }
+
+    /// Returns the operation that deletes all keys of the layout, for a separate transaction before the commit.
+    pub fn clear(&self) -> TxnOp {
+        let (from, end) = (self.keys.first(b""), self.keys.end(b""));
+        TxnOp::delete(from, Some(DeleteOptions::new().with_range(end)))
+    }
+
+    /// Appends the operations to `out`. `leases` has a lease for each bucket. `cleared`: a separate transaction has
+    /// already deleted all keys.
+    pub fn operations(mut self, leases: &HashMap<Bucket, i64>, cleared: bool, out: &mut Vec<TxnOp>) -> Result<()> {
+        if self.clears {
+            self.rows.retain(|(_, what)| *what != KeyWrite::Delete);
+            if !cleared {
+                self.clear_around(out);
+            }
+        }
+        for (key, what) in self.rows {
+            let options = |bucket: Option<Bucket>| match bucket.map(|bucket| leases.get(&bucket)) {
+                None => Ok(PutOptions::new()),
+                Some(Some(lease)) => Ok(PutOptions::new().with_lease(*lease)),
+                Some(None) => Err(Error::bug("cannot write changes: no lease was granted for a key that expires")),
+            };
+            out.push(match what {
+                KeyWrite::Delete => TxnOp::delete(key, None),
+                KeyWrite::Put(value, bucket) => {
+                    let value = self.keys.stored_value(value);
+                    let value = value.ok_or_else(|| Error::bug("cannot write changes: the value of a put is empty"))?;
+                    TxnOp::put(key, value, Some(options(bucket)?))
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Appends operations that delete all keys except those that this commit writes. etcd refuses a transaction that
+    /// writes a key and also deletes a range around it. So each operation deletes the range between two written keys.
+    fn clear_around(&self, out: &mut Vec<TxnOp>) {
+        let mut puts: Vec<&[u8]> = self.rows.iter().map(|(key, _)| &key[..]).collect();
+        puts.sort_unstable();
+        let mut from = self.keys.first(b"");
+        for key in puts {
+            if from[..] < *key {
+                out.push(TxnOp::delete(from, Some(DeleteOptions::new().with_range(key))));
+            }
+            from = [key, b"\0"].concat();
+        }
+        out.push(TxnOp::delete(from, Some(DeleteOptions::new().with_range(self.keys.end(b"")))));
+    }
+}
+
+fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
+    Ok(match row.op {
+        Op::Delete | Op::Clear => KeyWrite::Delete,
+        // An etcd source sends whole rows, and driftless completes the rows of other backends before this.
+        Op::Patch => return Err(Error::bug("cannot write changes: etcd accepts only whole rows, not patches")),
+        Op::Put => {
+            let body = Body::decode(row.body)?;
+            let unstorable = layout == Layout::Teleport && body.value.is_empty();
+            let delete = unstorable || body.expired(now);
+            if delete { KeyWrite::Delete } else { KeyWrite::Put(body.value, body.expires.map(bucket)) }
+        }
+    })
+}
+
+fn stored(key: &[u8], keys: &Keys) -> Result<Vec<u8>> {
+    let stored = keys.stored(key);
+    if stored.starts_with(OURS) {
+        return Err(Error::rejected(
+            "cannot write changes: a key would begin with /driftless/, which is for driftless' own records; change \
+             `prefix`",
+        ));
+    }
+    if stored.is_empty() {
+        return Err(Error::rejected(
+            "cannot write changes: a source key consists only of the source's `prefix`, so it would be an empty key in \
+             the destination; set a `prefix` in `dst`",
+        ));
+    }
+    Ok(stored)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use driftless_core::model::Batch;
+
+    use super::*;
+
+    const NOW: Micros = 1_775_044_800_000_000;
+
+    fn put(expires: Option<Micros>, value: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        Body { expires, revision: 0, granted: 0, value }.encode(&mut out);
+        out
+    }
+
+    fn changes(rows: &[(Op, &str, Vec<u8>)]) -> Changes {
+        let mut batch = Batch::unpooled();
+        let table = batch.table(&Arc::default());
+        for (op, key, body) in rows {
+            batch.push(*op, false, table, key.as_bytes(), body, 0);
+        }
+        let (batch, mut changes) = (Arc::new(batch), Changes::default());
+        let held = changes.hold(&batch);
+        for index in 0..rows.len() {
+            changes.pick(held, u32::try_from(index).unwrap());
+        }
+        changes
+    }
+
+    fn teleport() -> Keys {
+        Keys::new(Layout::Teleport, b"/t/")
+    }
+
+    fn rows(rows: &[(Op, &str, Vec<u8>)]) -> Vec<String> {
+        let (changes, keys) = (changes(rows), teleport());
+        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        folded.rows.iter().map(|(key, what)| format!("{} {what:?}", String::from_utf8_lossy(key))).collect()
+    }
+
+    #[test]
+    fn last_change_of_each_key_wins() {
+        let later = Some(NOW + 7_000_000);
+        let all = [
+            (Op::Put, "/a", put(None, b"1")),
+            (Op::Put, "/b", put(None, b"1")),
+            (Op::Delete, "/a", vec![]),
+            (Op::Put, "/b", put(later, b"2")),
+            (Op::Delete, "/c", vec![]),
+            (Op::Put, "/c", put(None, b"3")),
+        ];
+        let end = bucket(NOW + 7_000_000);
+        assert_eq!(
+            rows(&all),
+            ["/t//a Delete".into(), format!("/t//b Put([50], Some({end}))"), "/t//c Put([51], None)".into()]
+        );
+    }
+
+    #[test]
+    fn expired_and_empty_values_are_deleted() {
+        let all = [
+            (Op::Put, "/past", put(Some(NOW), b"1")),
+            (Op::Put, "/empty", put(None, b"")),
+            (Op::Put, "/lives", put(Some(NOW + 1), b"1")),
+        ];
+        let end = bucket(NOW + 1);
+        let live = format!("/t//lives Put([49], Some({end}))");
+        assert_eq!(rows(&all), ["/t//past Delete", "/t//empty Delete", &live]);
+        let (changes, keys) = (changes(&all), teleport());
+        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        assert_eq!(folded.buckets.len(), 1);
+        let mut out = Vec::new();
+        assert!(folded.operations(&HashMap::new(), false, &mut out).is_err(), "a key that expires must have a lease");
+        let holes = self::changes(&[(Op::Patch, "/a", vec![])]);
+        assert!(Folded::of(&holes, &keys, NOW).is_err());
+    }
+
+    #[test]
+    fn clear_keeps_only_later_puts() {
+        let all = [
+            (Op::Put, "/old", put(None, b"1")),
+            (Op::Clear, "", vec![]),
+            (Op::Put, "/b", put(None, b"2")),
+            (Op::Put, "/a", put(None, b"1")),
+            (Op::Delete, "/c", vec![]),
+        ];
+        let (changes, keys) = (changes(&all), teleport());
+        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        assert_eq!(folded.len(), 5);
+        let mut out = Vec::new();
+        folded.operations(&HashMap::new(), false, &mut out).unwrap();
+        let text = format!("{out:?}");
+        assert_eq!(out.len(), 5, "{text}");
+        let bytes = |key: &[u8]| format!("key: {key:?}, range_end: ");
+        for from in [&b"/t/."[..], b"/t//a\0", b"/t//b\0"] {
+            assert!(text.contains(&bytes(from)), "{from:?} of {text}");
+        }
+        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        let mut out = Vec::new();
+        folded.operations(&HashMap::new(), true, &mut out).unwrap();
+        assert_eq!(out.len(), 2);
+        let raw = Keys::new(Layout::Raw, b"");
+        assert!(Folded::of(&changes, &raw, NOW).is_err());
+    }
+
+    #[test]
+    fn own_records_are_never_overwritten() {
+        let near = Keys::new(Layout::Raw, b"/drift");
+        for (key, refused) in [("less/lane/s/0/0/epoch", true), ("wood", false)] {
+            let changes = changes(&[(Op::Put, key, put(None, b"1"))]);
+            assert_eq!(Folded::of(&changes, &near, NOW).is_err(), refused);
+        }
+        let changes = changes(&[(Op::Put, "", put(None, b"1"))]);
+        assert!(Folded::of(&changes, &Keys::new(Layout::Raw, b""), NOW).is_err());
+    }
+}

@@ -1,0 +1,205 @@
+//! Distinguishes an idle watch from a dead one. Pure: the caller passes the times.
+//!
+//! etcd sends nothing on an idle watch for ten minutes. So the task requests a progress notification every few seconds.
+//! Whenever driftless reads the cluster's newest revision, that revision becomes the watch's target. If a watch does
+//! not respond, or does not reach its target, the task opens a new watch at another peer.
+
+use std::time::Duration;
+
+use driftless_core::timing::Timing;
+use tokio::time::Instant;
+
+/// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.
+const POLL_BEHIND: Duration = Duration::from_millis(100);
+
+/// What the task must do next with its watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Do nothing until this time.
+    Wait(Instant),
+    /// Request the watch's progress and the cluster's newest revision.
+    Ask,
+    /// Open another watch, for this reason.
+    GiveUp(&'static str),
+}
+
+/// The state of one watch.
+#[derive(Debug)]
+pub struct Health {
+    /// Whether this server answers progress requests on an idle watch.
+    answers: bool,
+    /// Whether the watch learns of every revision of the cluster, through an event or a progress notification. If not,
+    /// it advances only when a watched key changes.
+    reaches: bool,
+    last_answer: Instant,
+    asked: Option<Instant>,
+    /// When the oldest unanswered progress request was sent.
+    unanswered_since: Option<Instant>,
+    cursor: i64,
+    target: i64,
+    /// When the watch fell behind, or last advanced while it was behind.
+    behind: Option<Instant>,
+    /// How long the watch may be silent before the task requests its progress.
+    quiet: Duration,
+    /// After this time without an answer or without progress, the watch counts as dead.
+    timeout: Duration,
+}
+
+impl Health {
+    /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
+    /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
+    pub fn new(now: Instant, cursor: i64, answers: bool, reaches: bool, timing: &Timing) -> Self {
+        Self {
+            quiet: timing.periods.quiet_watch,
+            timeout: timing.limits.watch,
+            answers,
+            reaches,
+            last_answer: now,
+            asked: None,
+            unanswered_since: None,
+            cursor,
+            target: cursor,
+            behind: None,
+        }
+    }
+
+    /// Notes that the watch answered, and has reached the revision `cursor`.
+    pub fn on_answer(&mut self, now: Instant, cursor: i64) {
+        (self.last_answer, self.unanswered_since) = (now, None);
+        if cursor > self.cursor {
+            self.cursor = cursor;
+            self.behind = (self.target > cursor).then_some(now);
+        }
+    }
+
+    /// Notes that the cluster has reached `revision`, so the watch must reach it, too.
+    pub fn raise_target(&mut self, now: Instant, revision: i64) {
+        self.target = self.target.max(revision);
+        if self.target > self.cursor && self.behind.is_none() {
+            self.behind = Some(now);
+        }
+    }
+
+    /// Notes that a progress request was sent.
+    pub fn asked(&mut self, now: Instant) {
+        self.asked = Some(now);
+        self.unanswered_since.get_or_insert(now);
+    }
+
+    /// Restarts the timeouts after a slow consumer blocked the task, which did not read the watch meanwhile.
+    pub fn resume(&mut self, now: Instant) {
+        (self.last_answer, self.unanswered_since) = (now, None);
+        self.behind = self.behind.map(|_| now);
+    }
+
+    /// Returns whether the watch is known to be behind.
+    pub fn is_behind(&self) -> bool {
+        self.behind.is_some()
+    }
+
+    /// Returns what the task must do next.
+    pub fn next_action(&self, now: Instant) -> Action {
+        if self.answers && self.unanswered_since.is_some_and(|since| now >= since + self.timeout) {
+            return Action::GiveUp("the watch no longer answers");
+        }
+        if self.reaches && self.behind.is_some_and(|since| now >= since + self.timeout) {
+            return Action::GiveUp("the watch no longer advances, although the cluster does");
+        }
+        let hurry = self.behind.filter(|_| self.reaches);
+        let pause = if hurry.is_some() { POLL_BEHIND } else { self.quiet };
+        let quiet = hurry.unwrap_or(self.last_answer + self.quiet);
+        let due = self.asked.map_or(quiet, |asked| quiet.max(asked + pause));
+        if due <= now { Action::Ask } else { Action::Wait(due) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const QUIET: Duration = Duration::from_secs(3);
+    const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn after(begin: Instant, millis: u64) -> Instant {
+        begin + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn quiet_watch_is_kept_while_it_answers() {
+        let begin = Instant::now();
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
+        assert_eq!(health.next_action(begin), Action::Wait(begin + QUIET));
+        let mut now = begin;
+        for _ in 0..100 {
+            now += QUIET;
+            assert_eq!(health.next_action(now), Action::Ask);
+            health.asked(now);
+            assert!(matches!(health.next_action(now), Action::Wait(_)));
+            now = after(now, 5);
+            health.on_answer(now, 5);
+        }
+    }
+
+    #[test]
+    fn watch_without_answers_is_given_up() {
+        let begin = Instant::now();
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
+        let asked = begin + QUIET;
+        health.asked(asked);
+        let again = asked + QUIET;
+        assert_eq!(health.next_action(again), Action::Ask);
+        health.asked(again);
+        assert!(
+            matches!(health.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
+            "the time must run from the first request"
+        );
+        let mut old = Health::new(begin, 5, false, true, &Timing::default());
+        old.asked(asked);
+        assert!(
+            !matches!(old.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
+            "a watch of an old server must be kept without answers"
+        );
+    }
+
+    #[test]
+    fn watch_that_stops_before_an_expected_revision_is_given_up() {
+        let begin = Instant::now();
+        let mut health = Health::new(begin, 5, false, true, &Timing::default());
+        health.raise_target(begin, 5);
+        assert!(!health.is_behind());
+        health.raise_target(begin, 9);
+        assert_eq!(health.next_action(begin), Action::Ask, "the server must be asked at once");
+        health.asked(begin);
+        assert_eq!(health.next_action(begin), Action::Wait(begin + POLL_BEHIND));
+        health.on_answer(after(begin, 9_000), 7);
+        assert!(health.is_behind());
+        assert!(!matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::GiveUp(_)));
+        assert!(matches!(health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT), Action::GiveUp(_)));
+        health.on_answer(after(begin, 10_000), 9);
+        assert!(!health.is_behind());
+        // An answer alone does not excuse a watch that stays behind.
+        health.raise_target(after(begin, 10_000), 10);
+        health.on_answer(after(begin, 19_000), 9);
+        assert!(matches!(health.next_action(after(begin, 20_000)), Action::GiveUp(_)));
+    }
+
+    #[test]
+    fn watch_is_kept_if_it_need_not_reach_the_revision() {
+        let begin = Instant::now();
+        let mut health = Health::new(begin, 5, true, false, &Timing::default());
+        health.raise_target(begin, 9);
+        health.on_answer(after(begin, 9_000), 5);
+        assert!(matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::Wait(_)));
+    }
+
+    #[test]
+    fn silence_during_a_pause_does_not_count() {
+        let begin = Instant::now();
+        let mut health = Health::new(begin, 5, true, true, &Timing::default());
+        health.raise_target(begin, 9);
+        health.asked(begin);
+        let late = begin + 3 * PROGRESS_TIMEOUT;
+        health.resume(late);
+        assert!(!matches!(health.next_action(late), Action::GiveUp(_)));
+    }
+}

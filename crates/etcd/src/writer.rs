@@ -1,0 +1,203 @@
+//! Sends the commits of one lane. [`driftless_core::conditional`] decides which commit is next.
+//!
+//! The cluster applies a commit only while this writer still owns the lane. A retry sends the same transaction, except
+//! that new leases replace those that have expired.
+
+use std::sync::{Arc, Mutex};
+
+use driftless_core::conditional::{Answer, Lane};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
+use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
+use tokio::task::JoinSet;
+
+use super::body::Body;
+use super::fault::{Cause, cause};
+use super::layout::Keys;
+use super::lease::wall;
+use super::ledger::{self, LaneNames};
+use super::limits::{TxnSize, stored};
+use super::read::ranges;
+use super::sink::Prefix;
+use super::txn::Folded;
+use super::{lease_repair, lock};
+
+/// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
+/// for at least a second, so a few retries are enough.
+const LEASE_TRIES: u32 = 3;
+const ATTEMPT: &str = "send a transaction";
+
+/// Sends the commits of one lane, under the epoch of one claim.
+pub struct EtcdLane {
+    prefix: Arc<Prefix>,
+    stream: StreamId,
+    names: LaneNames,
+    epoch: u64,
+    create_revision: i64,
+    /// The background task that repairs leases after an election. Dropping the writer aborts it.
+    repair_task: Mutex<JoinSet<()>>,
+}
+
+impl Lane for EtcdLane {
+    type Positions = Checkpoint;
+
+    fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
+        let mut checkpoint = before.clone();
+        checkpoint.retain(|partition| !commit.forget.contains(partition));
+        checkpoint.merge(&commit.upto);
+        checkpoint
+    }
+
+    async fn send(&self, commit: &Commit, positions: &Checkpoint) -> Result<Answer> {
+        for _ in 0..=LEASE_TRIES {
+            if let Some(answer) = self.send_once(commit, positions).await? {
+                return Ok(answer);
+            }
+        }
+        Err(Error::transient(format!(
+            "cannot {ATTEMPT}: the leases of its keys keep expiring before etcd receives the transaction"
+        )))
+    }
+
+    async fn read_state(&self) -> Result<Answer> {
+        let txn = Txn::new().and_then(self.gets());
+        let answer = self.prefix.cluster.ask("read the record of a lane", |live| live.txn(txn.clone()));
+        self.read(answer.await?)
+    }
+}
+
+impl EtcdLane {
+    /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
+    pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::Lane) -> Self {
+        let (prefix, stream) = (Arc::clone(prefix), claim.stream.clone());
+        let (epoch, create_revision) = (found.epoch, found.create_revision);
+        Self { prefix, stream, names, epoch, create_revision, repair_task: Mutex::default() }
+    }
+
+    /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
+    async fn send_once(&self, commit: &Commit, positions: &Checkpoint) -> Result<Option<Answer>> {
+        let prefix = &self.prefix;
+        let folded = Folded::of(&commit.changes, &prefix.keys, wall()?)?;
+        let leases = prefix.grants.leases(&folded.buckets).await?;
+        let mut ops = vec![TxnOp::put(self.names.number(), ledger::text(commit.number), None)];
+        let moved = commit.upto.iter().map(|(partition, _)| partition);
+        for slot in ledger::slots(commit.forget.iter().chain(moved)) {
+            let key = self.names.at(slot);
+            ops.push(match ledger::slot(positions, slot)? {
+                Some(value) => TxnOp::put(key, value, None),
+                None => TxnOp::delete(key, None),
+            });
+        }
+        let apart = folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().ops;
+        if apart {
+            // The clear does not fit into one transaction with the changes after it.
+            match self.compare(commit.number, vec![folded.clear()]).await? {
+                Ok(Answer::Applied) => tracing::warn!(
+                    stream = self.stream.as_str(),
+                    "deleted the destination's items in a separate transaction, because the delete and the new items \
+                     did not fit into one"
+                ),
+                Ok(other) => return Ok(Some(other)),
+                Err(error) => return Err(prefix.cluster.fault(ATTEMPT, &error)),
+            }
+        }
+        folded.operations(&leases, apart, &mut ops)?;
+        let count = ops.len();
+        match self.compare(commit.number, ops).await? {
+            Ok(answer) => Ok(Some(answer)),
+            Err(error) if cause(&error) == Cause::NoLease => {
+                prefix.grants.forget(&leases);
+                Ok(None)
+            }
+            Err(error) => Err(self.refused(commit, &error, TxnSize { ops: count, bytes: size(commit, &prefix.keys)? })),
+        }
+    }
+
+    /// Sends the operations in one transaction. The cluster applies it only if this writer owns the lane and the last
+    /// commit was `number - 1`.
+    async fn compare(&self, number: u64, ops: Vec<TxnOp>) -> Result<Result<Answer, ClientError>> {
+        let before = number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
+        let [epoch, create_revision] = self.fence();
+        let compares =
+            [epoch, create_revision, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];
+        let txn = Txn::new().when(compares).and_then(ops).or_else(self.gets());
+        let answer = self.prefix.cluster.once(ATTEMPT, |live| live.txn(txn)).await?;
+        if let Some(header) = answer.as_ref().ok().and_then(|answer| answer.header()) {
+            self.start_lease_repair(header.raft_term());
+        }
+        Ok(match answer {
+            Ok(answer) if answer.succeeded() => Ok(Answer::Applied),
+            Ok(answer) => Ok(self.read(answer)?),
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Returns the operations that read the lane's record.
+    fn gets(&self) -> Vec<TxnOp> {
+        vec![TxnOp::get(self.names.epoch(), None), TxnOp::get(self.names.number(), None)]
+    }
+
+    /// Decodes the lane's record: whether this writer still owns the lane, and the number of the last commit.
+    fn read(&self, answer: etcd_client::TxnResponse) -> Result<Answer> {
+        let rows: Vec<_> = ranges(answer).into_iter().flatten().collect();
+        if rows.is_empty() {
+            return Ok(Answer::Gone);
+        }
+        let lane = ledger::Lane::read(&self.names, &rows)?;
+        let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
+        Ok(if is_ours { Answer::At(lane.number) } else { Answer::Superseded })
+    }
+
+    /// Returns the conditions that hold until another process claims the lane.
+    fn fence(&self) -> [Compare; 2] {
+        [
+            Compare::value(self.names.epoch(), CompareOp::Equal, ledger::text(self.epoch)),
+            Compare::create_revision(self.names.epoch(), CompareOp::Equal, self.create_revision),
+        ]
+    }
+
+    /// Starts the repair of leases if a new leader may have extended them. `term`: the Raft term of etcd's last answer.
+    fn start_lease_repair(&self, term: u64) {
+        self.prefix.grants.observe_term(term);
+        if !self.prefix.repaired.begin(term) {
+            return;
+        }
+        let (prefix, fence) = (Arc::clone(&self.prefix), self.fence());
+        let mut repair_task = lock(&self.repair_task);
+        // Dropping the old set aborts an earlier repair.
+        *repair_task = JoinSet::new();
+        repair_task.spawn(async move {
+            lease_repair::repair_all(&prefix.cluster, &prefix.grants, &prefix.repaired, &fence, term).await
+        });
+    }
+
+    /// Returns the error for a transaction that the cluster refused. If it was too large, also lowers the limits.
+    fn refused(&self, commit: &Commit, error: &ClientError, txn_size: TxnSize) -> Error {
+        let translated = self.prefix.cluster.fault(ATTEMPT, error);
+        match cause(error) {
+            cause @ (Cause::TooManyOps | Cause::RequestTooLarge) if commit.changes.len() > 1 => {
+                self.prefix.measured.shrink(cause == Cause::TooManyOps, txn_size);
+                // This error makes the lane start again from its checkpoint, with smaller commits.
+                Error::new(Fault::StageLost, "the destination now accepts only smaller commits").because(translated)
+            }
+            Cause::RequestTooLarge if self.prefix.measured.refused(txn_size.bytes) => {
+                let what = format!(
+                    "the destination does not accept an item of {} bytes; driftless leaves it out from now on",
+                    txn_size.bytes
+                );
+                Error::new(Fault::StageLost, what).because(translated)
+            }
+            Cause::RequestTooLarge => {
+                let key = commit.changes.iter().next().map(|row| shown(&row.table.name, row.key)).unwrap_or_default();
+                Error::rejected(format!("{key} is too large ({} bytes)", txn_size.bytes)).because(translated)
+            }
+            _ => translated,
+        }
+    }
+}
+
+/// Returns the stored size of all items that a commit writes, in bytes.
+fn size(commit: &Commit, keys: &Keys) -> Result<usize> {
+    let puts = commit.changes.iter().filter(|row| row.op == Op::Put);
+    puts.map(|row| Ok(stored(keys.layout(), row.key, Body::decode(row.body)?.value))).sum()
+}

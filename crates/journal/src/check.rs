@@ -1,0 +1,169 @@
+//! Runs the preflight checks on a journal's folder. Changes nothing, and takes no lock: another process may write
+//! there.
+
+use std::fs::symlink_metadata;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use driftless_core::error::Fault;
+use driftless_core::model::{Finding, Level, Micros};
+use rustix::fs::{Access, access};
+
+use super::crypt::Keys;
+use super::files::{Disk, Folder, free};
+use super::seek::{reached, snapshots};
+use super::segment::segments;
+
+/// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.
+const NEARLY_FULL: u64 = 10;
+
+/// What [`check`] needs to judge a journal: the configured limits and the current time.
+#[derive(Clone, Copy, Debug)]
+pub struct Expected {
+    /// The most bytes that the journal may take.
+    pub max_bytes: u64,
+    /// How old the journal's newest snapshot may become, in microseconds; `None` if no snapshots are taken.
+    pub snapshot_every: Option<Micros>,
+    /// The current time.
+    pub now: Micros,
+}
+
+/// Returns all problems of the journal in `folder`, which need not exist yet.
+pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
+    let existing = folder.ancestors().find(|path| symlink_metadata(path).is_ok()).unwrap_or(Path::new("."));
+    if access(existing, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).is_err() || !existing.is_dir() {
+        let what = format!(
+            "driftless cannot keep the journal in {}: {} is not a folder that it can write to",
+            folder.display(),
+            existing.display()
+        );
+        return vec![Finding::new(Level::Error, what, "let this user write there, or choose another `state_dir`")];
+    }
+    let (mut found, mut used) = (Vec::new(), 0);
+    if existing == folder {
+        used = check_modes(folder, &mut found);
+        found.extend(check_contents(folder, keys, expected));
+    }
+    if let Some(free) = free(existing) {
+        let room = free.saturating_add(used);
+        if room < expected.max_bytes / NEARLY_FULL {
+            let (room, most) = (room >> 20, expected.max_bytes >> 20);
+            let what = format!(
+                "the journal may grow to {most} MiB, but the disk of {} has only {room} MiB for it; when the disk is \
+                 full, driftless pauses reading the source",
+                existing.display()
+            );
+            found.push(Finding::new(Level::Warning, what, "make room, or set a smaller `max_bytes`"));
+        }
+    }
+    found
+}
+
+/// Reports a folder or files that other users may access. Returns the total size of the files.
+fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
+    let mut bytes = 0;
+    let inside = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| (entry.path(), "chmod 600"));
+    for (path, chmod) in std::iter::once((folder.to_owned(), "chmod 700")).chain(inside) {
+        // A file that is gone by now is no problem.
+        let Ok(metadata) = symlink_metadata(&path) else { continue };
+        if metadata.permissions().mode() & 0o077 != 0 {
+            let what = format!(
+                "other users can access {}, and the journal holds the private keys of a cluster",
+                path.display()
+            );
+            found.push(Finding::new(Level::Error, what, format!("run {chmod} {}", path.display())));
+        }
+        if metadata.is_file() {
+            bytes += metadata.len();
+        }
+    }
+    bytes
+}
+
+/// Checks whether the newest part of an existing journal is readable, and whether its newest snapshot is too old.
+fn check_contents(folder: &Path, keys: &Keys, expected: Expected) -> Option<Finding> {
+    let disk = Arc::new(Folder::at(folder)) as Arc<dyn Disk>;
+    if segments(&*disk).is_ok_and(|all| all.is_empty()) {
+        return None;
+    }
+    if let Err(error) = reached(&disk, keys) {
+        return Some(match error.fault() {
+            Fault::Corrupt => Finding::new(
+                Level::Warning,
+                format!("the journal is damaged at its end: {error}"),
+                "nothing to do: `run` removes the damaged part and reads it again from the source; if the source no \
+                 longer has it, `run` resyncs the copy",
+            ),
+            _ => Finding::new(Level::Error, error.to_string(), ""),
+        });
+    }
+    let every = expected.snapshot_every?;
+    let ended = snapshots(&disk, keys).ok()?.last()?.ended_at;
+    let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
+    let remedy = "start `run` or `capture`; if one is running, its log says why it takes no snapshot";
+    (expected.now.saturating_sub(ended) > every.saturating_mul(2)).then(|| Finding::new(Level::Warning, what, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{Permissions, set_permissions};
+
+    use super::super::tests::{key, one, options};
+    use super::super::{Keys, Writer};
+    use super::*;
+
+    const EXPECTED: Expected = Expected { max_bytes: 1 << 20, snapshot_every: Some(100), now: 1000 };
+
+    /// Creates a folder with a journal whose newest snapshot ended at the time 800.
+    fn journal(current: Option<u8>) -> tempfile::TempDir {
+        let site = tempfile::tempdir().unwrap();
+        let folder = Folder::own(&site.path().join("journal")).unwrap();
+        let writer = Writer::open(Arc::new(folder), options(1 << 20, current)).unwrap().0;
+        writer.append(&one(0), 1).unwrap();
+        let snapshot = writer.begin_snapshot(&writer.reached(), 700).unwrap();
+        writer.end_snapshot(snapshot, &writer.reached(), true, 800).unwrap();
+        writer.commit().unwrap();
+        site
+    }
+
+    fn said(site: &tempfile::TempDir, expected: Expected) -> Vec<(Level, String)> {
+        let found = check(&site.path().join("journal"), &Keys::default(), expected);
+        found.into_iter().map(|finding| (finding.level, finding.what)).collect()
+    }
+
+    fn only(found: &[(Level, String)], level: Level, what: &str) {
+        assert!(found.len() == 1 && found[0].0 == level && found[0].1.contains(what), "{found:?}");
+    }
+
+    #[test]
+    fn missing_or_sound_journal_has_no_findings() {
+        let site = tempfile::tempdir().unwrap();
+        assert_eq!(said(&site, EXPECTED), []);
+        assert!(!site.path().join("journal").exists());
+        assert_eq!(said(&journal(None), EXPECTED), []);
+    }
+
+    #[test]
+    fn each_problem_is_reported() {
+        let site = journal(None);
+        only(&said(&site, Expected { now: 1001, ..EXPECTED }), Level::Warning, "older than two");
+        assert_eq!(said(&site, Expected { now: 1001, snapshot_every: None, ..EXPECTED }), []);
+        only(&said(&site, Expected { max_bytes: u64::MAX, ..EXPECTED }), Level::Warning, "pauses reading the source");
+        let segment = site.path().join("journal").join(crate::format::segment_name(1));
+        set_permissions(&segment, Permissions::from_mode(0o640)).unwrap();
+        only(&said(&site, EXPECTED), Level::Error, "other users can access");
+        set_permissions(&segment, Permissions::from_mode(0o600)).unwrap();
+        let whole = std::fs::read(&segment).unwrap();
+        let mut bytes = whole.clone();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(&segment, bytes).unwrap();
+        only(&said(&site, EXPECTED), Level::Warning, "damaged at its end");
+        only(&said(&journal(Some(7)), EXPECTED), Level::Error, "encrypted with key");
+        assert_eq!(check(&journal(Some(7)).path().join("journal"), &Keys::new(key(7)), EXPECTED), []);
+        let file = tempfile::tempdir().unwrap();
+        std::fs::write(file.path().join("journal"), "").unwrap();
+        only(&said(&file, EXPECTED), Level::Error, "is not a folder that it can write to");
+    }
+}

@@ -1,0 +1,171 @@
+//! Encodes and decodes the records of a frame's payload, field by field. Only this file uses `bincode`. Other files
+//! encode their headers with [`put`], and decode them with [`take`].
+//!
+//! ```text
+//! records  = record+
+//! record   = kind: u8, then
+//!   0 run       run                                     changes of a tail: a batch or a piece of one
+//!   1 page      snapshot: u64  run                      items of a scan
+//!   2 state     places  latest: i64  last: u64  count: u32  snapshot*count
+//!   3 gap       at: i64  why: text  places              changes after these positions are missing
+//!   4 forgot    places                                  ended partitions that are forgotten
+//!   5 began     snapshot: u64  at: i64  places          the head when a scan began
+//!   6 ended     snapshot: u64  at: i64  whole: bool  places   the head at which the scan is consistent
+//!   7 released  places                                  the history that the source may discard
+//! run      = partition: text  steps: u8 (0 ordinal, 1 key, 2 cursor)  base: position  tables marks rows: u32
+//!            table*tables mark*marks row*rows
+//! table    = number: u32  name: text  shape: bytes      before its first use; numbered from 0 in each segment
+//! mark     = changes: u32  upto: position
+//! row      = op: u8 (0 put, 1 patch, 2 delete, 3 clear)  fresh: bool  table: u32  at: i64  key body: bytes
+//!            extra: option of bytes                     the older key, or with steps = 2 the cursor
+//! places   = count: u32  (partition: text  position)*count
+//! position = form: u8 (0 start, 1 at, 2 end)  at: bytes  ordinal: u64
+//! snapshot = id began: u64  began_at: i64  ended: u64  ended_at: i64      sequences and times; ended 0: not yet
+//! text, bytes = u64 length and the bytes; bool = u8; option = u8 0, or 1 and the value; little endian, fixed width
+//! ```
+//!
+//! The first record of each segment is a `state`. It holds the position of each partition, the latest commit time so
+//! far, the number of the last snapshot, and the list of snapshots. So the newest segment alone tells how far the
+//! journal reaches. The first frames of all segments serve as the index by position and by time.
+//!
+//! Errors say only what is wrong; the reader adds the segment and the offset. No input causes a panic, and a corrupt
+//! count or length causes no large allocation. Pure: does no I/O.
+
+use bincode::config::{Configuration, Fixint, LittleEndian, NoLimit};
+use bincode::{BorrowDecode, Encode};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
+
+/// The settings of `bincode`: fixed width, little endian. Tests compare the encoding with stored bytes. `NoLimit` is
+/// safe, because the decoder only borrows slices of the input, and checks their bounds.
+const CONFIG: Configuration<LittleEndian, Fixint, NoLimit> = bincode::config::legacy();
+/// LIMIT: larger ordinals are refused, so that adding to an ordinal never overflows.
+const ORDINAL_MAX: u64 = 1 << 62;
+
+/// The values of a record's first byte, which says what kind of record it is.
+pub(super) mod kind {
+    pub(in super::super) const RUN: u8 = 0;
+    pub(in super::super) const PAGE: u8 = 1;
+    pub(in super::super) const STATE: u8 = 2;
+    pub(in super::super) const GAP: u8 = 3;
+    pub(in super::super) const FORGOT: u8 = 4;
+    pub(in super::super) const BEGAN: u8 = 5;
+    pub(in super::super) const ENDED: u8 = 6;
+    pub(in super::super) const RELEASED: u8 = 7;
+}
+
+/// The fields at the beginning of a run, which holds consecutive changes of one partition.
+#[derive(Encode, BorrowDecode)]
+pub(super) struct RunHead<'a> {
+    pub(super) partition: &'a str,
+    pub(super) steps: u8,
+    pub(super) base: StoredPosition<'a>,
+    pub(super) tables: u32,
+    pub(super) marks: u32,
+    pub(super) rows: u32,
+}
+
+/// The definition of a table, which comes before the segment's first use of that table.
+#[derive(Encode, BorrowDecode)]
+pub(super) struct Definition<'a> {
+    pub(super) number: u32,
+    pub(super) name: &'a str,
+    pub(super) shape: &'a [u8],
+}
+
+/// A mark of a batch: a position from which the source can resume, and the number of changes before it.
+#[derive(Encode, BorrowDecode)]
+pub(super) struct StoredMark<'a> {
+    pub(super) changes: u32,
+    pub(super) upto: StoredPosition<'a>,
+}
+
+/// A change in a run, or a row in a page.
+#[derive(Encode, BorrowDecode)]
+pub(super) struct StoredRow<'a> {
+    pub(super) op: u8,
+    pub(super) fresh: bool,
+    pub(super) table: u32,
+    pub(super) at: Micros,
+    pub(super) key: &'a [u8],
+    pub(super) body: &'a [u8],
+    pub(super) extra: Option<&'a [u8]>,
+}
+
+#[derive(Encode, BorrowDecode)]
+pub(super) struct StoredPosition<'a> {
+    form: u8,
+    at: &'a [u8],
+    ordinal: u64,
+}
+
+impl<'a> StoredPosition<'a> {
+    pub(super) fn of(position: &'a Position) -> Self {
+        match position {
+            Position::Start => Self { form: 0, at: &[], ordinal: 0 },
+            Position::At { at, ordinal } => Self { form: 1, at, ordinal: *ordinal },
+            Position::End => Self { form: 2, at: &[], ordinal: 0 },
+        }
+    }
+
+    pub(super) fn position(&self) -> Result<Position> {
+        match (self.form, self.ordinal) {
+            (0, 0) if self.at.is_empty() => Ok(Position::Start),
+            (1, 0..ORDINAL_MAX) => Ok(Position::At { at: self.at.into(), ordinal: self.ordinal }),
+            (2, 0) if self.at.is_empty() => Ok(Position::End),
+            _ => Err(Error::corrupt("a position has an unknown type")),
+        }
+    }
+}
+
+/// A snapshot in the journal: a copy of all rows of the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct Snapshot {
+    /// The number of the snapshot.
+    pub id: u64,
+    /// The sequence of the frame in which the snapshot begins.
+    pub began: u64,
+    /// When the snapshot began, by the writer's clock.
+    pub began_at: Micros,
+    /// The sequence of the frame in which the snapshot ends; 0 while the snapshot is unfinished. A restore to any point
+    /// after this frame can start from the snapshot.
+    pub ended: u64,
+    /// When the snapshot ended, by the writer's clock; 0 while it is being written.
+    pub ended_at: Micros,
+}
+
+/// Writes the encoded `value` to `out`, which must have room for it.
+pub(super) fn put(out: &mut impl std::io::Write, value: impl Encode) {
+    bincode::encode_into_std_write(value, out, CONFIG).expect("the buffer must have room for the encoded value");
+}
+
+/// Decodes the value at the beginning of `bytes`, and moves `bytes` past it.
+pub(super) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<T> {
+    // Drop the library's own error: it could quote the data.
+    let (value, used) = bincode::borrow_decode_from_slice(bytes, CONFIG)
+        .map_err(|_| Error::corrupt("a record is incomplete or invalid"))?;
+    *bytes = bytes.get(used..).ok_or_else(|| Error::corrupt("a record is incomplete"))?;
+    Ok(value)
+}
+
+pub(super) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {
+    put(out, positions.len() as u32);
+    for (partition, position) in positions.iter() {
+        put(out, (partition.as_str(), StoredPosition::of(position)));
+    }
+}
+
+/// Decodes the list of partitions and positions at the beginning of `bytes`, and moves `bytes` past it.
+pub(super) fn take_checkpoint(bytes: &mut &[u8]) -> Result<Checkpoint> {
+    let count: u32 = take(bytes)?;
+    let mut positions = Checkpoint::default();
+    for _ in 0..count {
+        let (partition, stored): (&str, StoredPosition<'_>) = take(bytes)?;
+        let partition = PartitionId::new(partition);
+        if positions.names(&partition) {
+            return Err(Error::corrupt("a partition appears twice"));
+        }
+        positions.advance(&partition, &stored.position()?);
+    }
+    Ok(positions)
+}

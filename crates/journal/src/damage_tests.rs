@@ -1,0 +1,535 @@
+//! Tests cuts, flipped bits, missing files, full and failing disks, and power losses. A reader returns only what was
+//! written, and reports what is missing.
+
+use std::sync::Arc;
+
+use driftless_core::error::Fault;
+use proptest::prelude::*;
+
+use super::faulty::Faulty;
+use super::format::segment_name;
+use super::mark::{Mark, MarkFile};
+use super::segment::segments;
+use super::tests::*;
+use super::*;
+
+#[test]
+fn cut_in_durable_data_is_damage_while_the_mark_exists() {
+    for current in [None, Some(7)] {
+        let faulty = Faulty::default();
+        let wrote = simple(&faulty, 6, options(1 << 20, current));
+        let name = segment_name(1);
+        let whole = faulty.bytes(&name);
+        for length in 0..whole.len() {
+            faulty.put(&name, whole[..length].to_vec());
+            let (read, end) = all(&faulty);
+            assert_eq!(read, wrote[..read.len()], "cut at {length}");
+            let error = end.unwrap_err();
+            assert!(error.fault() == Fault::Corrupt && error.to_string().contains(&name), "cut at {length}: {error}");
+            let refused = Writer::open(disk(&faulty), options(1 << 20, current)).err().unwrap();
+            assert_eq!(refused.fault(), Fault::Corrupt, "cut at {length}");
+        }
+    }
+}
+
+/// Without the mark file, as after a power loss, a cut looks like an interrupted write.
+#[test]
+fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
+    for current in [None, Some(7)] {
+        let faulty = Faulty::default();
+        let wrote = simple(&faulty, 6, options(1 << 20, current));
+        let name = segment_name(1);
+        let whole = faulty.bytes(&name);
+        let mut most = 0;
+        for length in 0..=whole.len() {
+            faulty.put(&name, whole[..length].to_vec());
+            mark::Mark::remove(&faulty).unwrap();
+            let (read, end) = all(&faulty);
+            assert_eq!(read, wrote[..read.len()], "cut at {length}");
+            let torn = match end.unwrap() {
+                Fetched::Torn(cut) => {
+                    assert_eq!((cut.segment.as_str(), cut.at + cut.bytes), (name.as_str(), length as u64));
+                    Some(cut)
+                }
+                other => {
+                    assert_eq!(other, Fetched::End);
+                    None
+                }
+            };
+            most = most.max(read.len());
+            // A writer that opens the journal reports the same, and continues from there. The torn piece does not come
+            // back.
+            let (_, found) = Writer::open(disk(&faulty), options(1 << 20, current)).unwrap();
+            assert_eq!((found.last as usize, found.cut), (read.len(), torn));
+            let more = simple(&faulty, 1, options(1 << 20, current));
+            let (again, end) = all(&faulty);
+            assert_eq!(again, [&read[..], &more[..]].concat(), "cut at {length}");
+            assert_eq!(end.unwrap(), Fetched::End);
+            for newer in segments(&faulty).unwrap().iter().filter(|first| **first > 1) {
+                faulty.remove(&segment_name(*newer)).unwrap();
+            }
+        }
+        assert_eq!(most, wrote.len());
+    }
+}
+
+#[test]
+fn each_flipped_bit_is_detected() {
+    for current in [None, Some(7)] {
+        let faulty = Faulty::default();
+        let wrote = simple(&faulty, 6, options(500, current));
+        let firsts = segments(&faulty).unwrap();
+        assert!(firsts.len() > 1, "{firsts:?}");
+        for first in &firsts {
+            let name = segment_name(*first);
+            let whole = faulty.bytes(&name);
+            for bit in 0..whole.len() * 8 {
+                let mut flipped = whole.clone();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                faulty.put(&name, flipped);
+                let (read, end) = all(&faulty);
+                assert_eq!(read, wrote[..read.len()], "bit {bit} of {name}");
+                let error = end.unwrap_err();
+                assert!(error.to_string().contains(&name), "bit {bit} of {name}: {error}");
+            }
+            faulty.put(&name, whole);
+        }
+        assert_eq!(all(&faulty).0, wrote);
+    }
+}
+
+/// The mark file is missing, as after a power loss. If a later frame says that the broken one was durable, that is
+/// damage, not a torn tail.
+#[test]
+fn later_frame_reveals_a_flipped_bit_without_the_mark() {
+    let faulty = Faulty::default();
+    let wrote = simple(&faulty, 6, options(1 << 20, None));
+    mark::Mark::remove(&faulty).unwrap();
+    let name = segment_name(1);
+    let whole = faulty.bytes(&name);
+    let frames: Vec<usize> = (0..whole.len()).filter(|at| whole[*at..].starts_with(b"dlf1")).collect();
+    assert_eq!(frames.len(), 6);
+    for at in frames[0]..whole.len() {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 8;
+        faulty.put(&name, flipped);
+        let (read, end) = all(&faulty);
+        assert_eq!(read, wrote[..read.len()], "byte {at}");
+        match end {
+            Err(error) => assert!(at < frames[5] && error.fault() == Fault::Corrupt, "byte {at}: {error}"),
+            Ok(end) => assert!(at >= frames[5] && matches!(end, Fetched::Torn(_)), "byte {at}: {end:?}"),
+        }
+    }
+}
+
+/// Creates a segment that our writer never makes. `frames` holds the records of each frame.
+fn crafted(faulty: &Faulty, first: u64, previous: format::Salt, frames: &[Vec<u8>]) {
+    let head =
+        format::SegmentHead { lineage: LINEAGE.into(), first, made: 0, key: None, salt: [first as u8; 16], previous };
+    let mut bytes = head.encode().unwrap();
+    let mut sealer = frame::Sealer::new(&head, &bytes, &keys(None)).unwrap();
+    for (number, records) in (0..).zip(frames) {
+        let head = format::FrameHead { sequence: first + number, ..format::FrameHead::default() };
+        sealer.seal(records, head, false, &mut bytes);
+    }
+    faulty.put(&segment_name(first), bytes);
+}
+
+fn state_record(reached: &[(driftless_core::model::PartitionId, driftless_core::model::Position)]) -> Vec<u8> {
+    let reached = reached.iter().cloned().collect();
+    let mut out = Vec::new();
+    records::encode_state(&mut out, &records::JournalState { reached, ..records::JournalState::default() });
+    out
+}
+
+fn run(batch: &driftless_core::model::Batch) -> Vec<u8> {
+    let (mut out, mut tables) = (Vec::new(), records::Tables::default());
+    let piece = pieces::Piece::whole(batch);
+    records::encode_run(&mut out, &mut tables, &mut records::Span::default(), None, batch, &piece).unwrap();
+    out
+}
+
+#[test]
+fn inconsistent_records_are_damage_despite_valid_checksums() {
+    let both = |a: Vec<u8>, b: Vec<u8>| [a, b].concat();
+    let end = |faulty: &Faulty| all(faulty).1.unwrap_err().to_string();
+    let faulty = Faulty::default();
+    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0))), run(&one(5))]);
+    assert!(end(&faulty).contains("no gap is recorded") && end(&faulty).contains("frame 2"), "{}", end(&faulty));
+    let faulty = Faulty::default();
+    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0)))]);
+    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(2))]), run(&one(2)))]);
+    assert!(end(&faulty).contains("does not begin at the positions where the previous one ended"), "{}", end(&faulty));
+    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(1))]), run(&one(1)))]);
+    assert_eq!(all(&faulty).1.unwrap(), Fetched::End, "with the right positions, the segment is accepted");
+    // First a segment lacks its `state` record, then it has two.
+    crafted(&faulty, 2, [1; 16], &[run(&one(1))]);
+    assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
+    crafted(&faulty, 2, [1; 16], &[state_record(&[(partition(), place(1))]), state_record(&[(partition(), place(1))])]);
+    assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
+    assert_eq!(verify(&faulty, u64::MAX).damage.len(), 1);
+}
+
+#[test]
+fn damage_report_names_segment_offset_and_frame() {
+    let faulty = Faulty::default();
+    simple(&faulty, 6, options(1 << 20, None));
+    let name = segment_name(1);
+    let mut bytes = faulty.bytes(&name);
+    let second = bytes.windows(5).position(|window| window == b"key 1").unwrap();
+    bytes[second] ^= 1;
+    faulty.put(&name, bytes);
+    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut next = || reader.next(&mut driftless_core::model::Batch::unpooled(), usize::MAX, u64::MAX);
+    assert_eq!(next().unwrap(), Fetched::Run);
+    let text = next().unwrap_err().to_string();
+    assert!(text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"), "{text}");
+    assert!(!text.contains("planted"), "{text}");
+    assert_eq!(next().unwrap_err().to_string(), text);
+}
+
+#[test]
+fn missing_or_shortened_middle_segment_is_detected() {
+    let faulty = Faulty::default();
+    simple(&faulty, 12, options(500, None));
+    let firsts = segments(&faulty).unwrap();
+    assert!(firsts.len() >= 3, "{firsts:?}");
+    let name = segment_name(firsts[1]);
+    let whole = faulty.bytes(&name);
+    for length in 0..whole.len() {
+        faulty.put(&name, whole[..length].to_vec());
+        assert_eq!(all(&faulty).1.unwrap_err().fault(), Fault::Corrupt, "cut at {length}");
+    }
+    faulty.remove(&name).unwrap();
+    let error = all(&faulty).1.unwrap_err();
+    assert!(error.to_string().contains(&format!("frames {} to {}", firsts[1], firsts[2] - 1)), "{error}");
+    let verified = verify(&faulty, u64::MAX);
+    assert_eq!(verified.damage.len(), 1, "{:?}", verified.damage);
+    assert_eq!(
+        verified.changes as usize,
+        12 - (firsts[2] - firsts[1]) as usize,
+        "the frames after the damage are read"
+    );
+}
+
+#[test]
+fn verify_reads_past_an_old_mark() {
+    let faulty = Faulty::default();
+    simple(&faulty, 6, options(1 << 20, None));
+    let end = Mark::read(&faulty).unwrap();
+    MarkFile::default().write(&faulty, Mark { sequence: 2, ..end });
+    let (handle, name) = (disk(&faulty), segment_name(1));
+    assert_eq!(verify(&faulty, 2).frames, 2);
+    let all = verify_beside(&handle, &keys(None)).unwrap();
+    assert_eq!((all.frames, all.changes, all.torn, all.damage.len()), (6, 6, false, 0), "{:?}", all.damage);
+    let mut bytes = faulty.bytes(&name);
+    let third = bytes.windows(5).position(|window| window == b"key 3").unwrap();
+    bytes[third] ^= 1;
+    faulty.put(&name, bytes);
+    assert_eq!(verify_beside(&handle, &keys(None)).unwrap().damage.len(), 1);
+    faulty.remove(&name).unwrap();
+    assert_eq!(verify_beside(&handle, &keys(None)).unwrap().damage.len(), 1);
+}
+
+#[test]
+fn missing_newest_segments_are_detected() {
+    let faulty = Faulty::default();
+    simple(&faulty, 12, options(500, None));
+    let mut firsts = segments(&faulty).unwrap();
+    while let Some(first) = firsts.pop() {
+        faulty.remove(&segment_name(first)).unwrap();
+        assert_eq!(all(&faulty).1.unwrap_err().fault(), Fault::Corrupt);
+        let refused = Writer::open(disk(&faulty), options(500, None)).err().unwrap();
+        assert!(refused.to_string().contains("12"), "{refused}");
+    }
+}
+
+#[test]
+fn segment_from_another_history_is_detected() {
+    let options = || Options { salt: Options::new("").salt, ..options(500, None) };
+    let faulty = Faulty::default();
+    simple(&faulty, 4, options());
+    let before = faulty.copy();
+    // From here on, two histories have the same sequences and the same lineage.
+    simple(&faulty, 8, options());
+    simple(&before, 8, options());
+    let firsts = segments(&faulty).unwrap();
+    assert_eq!(firsts, segments(&before).unwrap());
+    let other = segment_name(firsts[firsts.len() - 2]);
+    faulty.put(&other, before.bytes(&other));
+    let error = all(&faulty).1.unwrap_err();
+    assert!(error.to_string().contains("not the segment that was written"), "{error}");
+}
+
+#[test]
+fn damaged_end_is_cut_off_only_on_request() {
+    let faulty = Faulty::default();
+    let wrote = simple(&faulty, 12, options(500, None));
+    let newest = *segments(&faulty).unwrap().last().unwrap();
+    let name = segment_name(newest);
+    let whole = faulty.bytes(&name);
+    for at in (0..whole.len()).step_by(7) {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 4;
+        let copy = faulty.copy();
+        copy.put(&name, flipped);
+        assert_eq!(Writer::open(disk(&copy), options(500, None)).err().unwrap().fault(), Fault::Corrupt, "byte {at}");
+        let cut = || Options { on_damage: OnDamage::Cut, ..options(500, None) };
+        let (_, found) = Writer::open(disk(&copy), cut()).unwrap();
+        let damage = found.damage.unwrap();
+        assert!(damage.contains(&name), "{damage}");
+        assert!(found.last < 12 && found.last >= newest - 1);
+        assert_eq!(found.reached.get(&partition()), &place(found.last as u32));
+        // The source sends the lost changes again.
+        let again = simple(&copy, 12 - found.last as u32, cut());
+        let (read, end) = all(&copy);
+        assert_eq!((read, end.unwrap()), (wrote.clone(), Fetched::End), "byte {at}");
+        assert_eq!(again, wrote[found.last as usize..]);
+    }
+}
+
+/// The disk fills up at each possible place of a write.
+#[test]
+fn full_disk_pauses_writing_without_loss() {
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(600, Some(7)));
+    let mut wrote = Vec::new();
+    for round in 0..100 {
+        faulty.room(Some(round as usize * 7));
+        let batch = one(round);
+        let sequence = loop {
+            match writer.append(&batch, 0) {
+                Ok(sequence) => break sequence,
+                Err(error) => assert_eq!(error.fault(), Fault::Transient, "{error}"),
+            }
+            faulty.room(None);
+        };
+        wrote.push(seen(&batch));
+        for _ in 0..3 {
+            if let Err(error) = writer.commit() {
+                assert_eq!(error.fault(), Fault::Transient, "{error}");
+                assert!(error.to_string().contains("no room"), "{error}");
+                assert!(writer.back().group.is_some() && writer.durable() < sequence, "the group waits for room");
+                // What is on the disk now is sound, and the writer accepts more.
+                assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
+            }
+        }
+        faulty.room(None);
+        assert_eq!(writer.commit().unwrap(), sequence);
+        assert!(writer.back().group.is_none());
+    }
+    let (read, end) = all(&faulty);
+    assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
+}
+
+#[test]
+fn full_disk_within_a_group_writes_nothing_twice() {
+    for room in (0..3000).step_by(13) {
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(600, None));
+        let mut wrote = Vec::new();
+        for number in 0..9 {
+            writer.append(&one(number), 0).unwrap();
+            wrote.push(seen(&one(number)));
+            // End the segment here, so that there are several.
+            if number % 2 == 1 {
+                writer.use_keys(keys(None)).unwrap();
+            }
+        }
+        faulty.room(Some(room));
+        let first = writer.commit();
+        writer.append(&one(9), 0).unwrap();
+        wrote.push(seen(&one(9)));
+        faulty.room(None);
+        writer.commit().unwrap();
+        let (read, end) = all(&faulty);
+        assert_eq!((read, end.unwrap()), (wrote, Fetched::End), "room {room}, {first:?}");
+        assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());
+    }
+}
+
+#[test]
+fn failed_fsync_or_write_ends_the_writer() {
+    for fsync in [true, false] {
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(1 << 20, None));
+        writer.append(&one(0), 0).unwrap();
+        writer.commit().unwrap();
+        writer.append(&one(1), 0).unwrap();
+        if fsync {
+            faulty.fail(true)
+        } else {
+            faulty.break_writes(true)
+        }
+        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        faulty.fail(false);
+        faulty.break_writes(false);
+        let syncs = faulty.syncs();
+        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        let error = writer.append(&one(2), 0).unwrap_err();
+        assert!(error.fault() == Fault::Config && error.to_string().contains("restart driftless"), "{error}");
+        assert_eq!((faulty.syncs(), writer.durable()), (syncs, 1), "the writer does not try again");
+        assert_eq!(Reader::settled(&faulty), 1);
+    }
+}
+
+#[test]
+fn segment_is_renamed_only_after_its_head_is_durable() {
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(1 << 20, None));
+    writer.append(&one(0), 0).unwrap();
+    writer.use_keys(keys(None)).unwrap();
+    writer.append(&one(1), 0).unwrap();
+    writer.commit().unwrap();
+    let (first, second) = (segment_name(1), segment_name(2));
+    let expected = [
+        format!("sync {first}.new"),
+        format!("rename {first}"),
+        "sync names".to_owned(),
+        format!("sync {first}.new"),
+        format!("sync {second}.new"),
+        format!("rename {second}"),
+        "sync names".to_owned(),
+        format!("sync {second}.new"),
+    ];
+    assert_eq!(faulty.log(), expected, "the list uses the name under which a file was created");
+}
+
+proptest! {
+    #[test]
+    fn power_loss_removes_no_durable_data(
+        plans in proptest::collection::vec((plans(), 0u8..4), 1..12),
+        segment_bytes in 200u64..2000, mut dice in any::<u64>(), current in proptest::option::of(7u8..9),
+        frame_bytes in 1usize..600,
+    ) {
+        let options = |segment_bytes, current| Options { frame_bytes, ..options(segment_bytes, current) };
+        let rows = |runs: &[Vec<String>]| runs.iter().flat_map(|run| run[1..].to_vec()).collect::<Vec<_>>();
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(segment_bytes, current));
+        let (mut number, mut wrote, mut safe) = (0, Vec::new(), 0);
+        for (plan, what) in &plans {
+            let batch = batch_of(plan, &mut number);
+            writer.append(&batch, 0).unwrap();
+            wrote.extend(rows(&[seen(&batch)]));
+            if *what == 0 {
+                writer.commit().unwrap();
+                safe = wrote.len();
+            }
+        }
+        // The last group is written, but its fsync fails.
+        faulty.fail(true);
+        drop(writer.commit());
+        faulty.fail(false);
+        drop(writer);
+        faulty.power_loss(|sides| {
+            dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (dice >> 33) as usize % sides
+        });
+        let (read, end) = all(&faulty);
+        prop_assert!(end.is_ok(), "{:?}", end);
+        let read = rows(&read);
+        prop_assert!(read.len() >= safe, "{} of {safe}", read.len());
+        prop_assert_eq!(&read[..], &wrote[..read.len()]);
+        let (writer, found) = Writer::open(disk(&faulty), options(segment_bytes, current)).unwrap();
+        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(Fetched::Torn(_))));
+        prop_assert_eq!(found.damage, None);
+        let (again, end) = all(&faulty);
+        prop_assert_eq!(&rows(&again), &read);
+        prop_assert!(end.is_ok());
+        // Writing continues.
+        let at = writer.reached().get(&partition()).clone();
+        let mut batch = driftless_core::model::Batch::unpooled();
+        batch.begin(&partition(), at, driftless_core::model::Steps::Ordinal);
+        batch.mark(place(9999));
+        writer.append(&batch, 0).unwrap();
+        writer.commit().unwrap();
+        prop_assert_eq!(all(&faulty).0.len(), again.len() + 1);
+    }
+
+    #[test]
+    fn arbitrary_segment_bytes_do_not_panic(
+        noise in proptest::collection::vec(any::<u8>(), 0..400), keep in 0usize..400, cut in any::<bool>(),
+    ) {
+        let faulty = Faulty::default();
+        simple(&faulty, 2, options(1 << 20, None));
+        let name = segment_name(1);
+        let mut bytes = faulty.bytes(&name);
+        bytes.truncate(keep);
+        bytes.extend(noise);
+        faulty.put(&name, bytes);
+        prop_assert!(all(&faulty).0.len() <= 2);
+        prop_assert!(list(&disk(&faulty)).is_ok());
+        let on_damage = if cut { OnDamage::Cut } else { OnDamage::Refuse };
+        let opened = Writer::open(disk(&faulty), Options { on_damage, ..options(1 << 20, None) });
+        prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.fault() != Fault::Bug));
+    }
+}
+
+/// A disk on which something happens once, after a caller has listed the files or read the mark.
+struct Meanwhile {
+    disk: Faulty,
+    at: &'static str,
+    act: std::sync::Mutex<Option<Box<dyn FnOnce() + Send>>>,
+}
+
+impl Meanwhile {
+    fn happens<T>(&self, at: &str, result: T) -> T {
+        let act = if at == self.at { self.act.lock().unwrap().take() } else { None };
+        if let Some(act) = act {
+            act();
+        }
+        result
+    }
+}
+
+impl Disk for Meanwhile {
+    fn names(&self) -> std::io::Result<Vec<String>> {
+        self.happens("names", self.disk.names())
+    }
+
+    fn create(&self, name: &str) -> std::io::Result<Box<dyn DiskFile>> {
+        self.disk.create(name)
+    }
+
+    fn open(&self, name: &str) -> std::io::Result<Box<dyn DiskFile>> {
+        self.happens(name, self.disk.open(name))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> std::io::Result<()> {
+        self.disk.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> std::io::Result<()> {
+        self.disk.remove(name)
+    }
+
+    fn sync_names(&self) -> std::io::Result<()> {
+        self.disk.sync_names()
+    }
+}
+
+#[test]
+fn segment_that_begins_during_a_read_is_no_damage() {
+    for at in ["names", "mark"] {
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(1, None));
+        let write = move |number: u32| {
+            writer.append(&one(number), 0).unwrap();
+            writer.commit().unwrap();
+        };
+        write(0);
+        let meanwhile = Arc::new(Meanwhile { disk: faulty, at, act: std::sync::Mutex::default() });
+        let mut reader = Reader::at_beginning(Arc::clone(&meanwhile) as Arc<dyn Disk>, keys(None)).unwrap();
+        let mut next = || {
+            let mut batch = driftless_core::model::Batch::unpooled();
+            reader.next(&mut batch, usize::MAX, u64::MAX).unwrap()
+        };
+        assert_eq!(next(), Fetched::Run, "{at}");
+        *meanwhile.act.lock().unwrap() = Some(Box::new(move || write(1)));
+        if next() == Fetched::End {
+            assert_eq!(next(), Fetched::Run, "{at}");
+        }
+        assert!(meanwhile.act.lock().unwrap().is_none(), "{at}: the write must happen during the read");
+        assert_eq!(next(), Fetched::End, "{at}");
+    }
+}

@@ -1,0 +1,307 @@
+//! The memory side of a writer: turns batches and notes into records, and records into frames that wait for the disk.
+//!
+//! Invariant: frames wait in the order of their sequences, each in its segment. The waiting bytes are bounded: at the
+//! limit, a caller gets an error before any of its data is taken. Does no I/O.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Micros, Position};
+
+use super::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
+use super::frame::Sealer;
+use super::pieces::Piece;
+use super::records::{self, JournalState, Note, Span, TABLES_MAX, Tables};
+use super::writer::{Options, Pack};
+
+/// The point in a group of frames at which a new segment begins.
+pub(super) struct SegmentStart {
+    /// The offset of the segment's first frame in the group's bytes.
+    pub(super) at: usize,
+    /// The sequence of the segment's first frame, which is also in its file name.
+    pub(super) first: u64,
+    pub(super) head: Vec<u8>,
+}
+
+/// Frames that are written to the disk together.
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) bytes: Vec<u8>,
+    /// The segments that begin within the group, in order.
+    pub(super) begins: Vec<SegmentStart>,
+    /// The sequence of the group's last frame.
+    pub(super) last: u64,
+}
+
+/// The segment to which new frames belong.
+struct OpenSegment {
+    sealer: Sealer,
+    tables: Tables,
+    made: Micros,
+    /// Size of the segment so far, in bytes.
+    size: u64,
+}
+
+/// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
+pub(super) struct Front {
+    pub(super) options: Options,
+    open: Option<OpenSegment>,
+    /// The salt of the segment that was begun last.
+    salt: Salt,
+    /// The records of the frame that is being filled.
+    pub(super) records: Vec<u8>,
+    span: Span,
+    pub(super) waiting: Group,
+    /// How many bytes are being written to the disk.
+    pub(super) under_way: usize,
+    /// Whether the disk is faster than compression.
+    pub(super) quick: bool,
+    /// The sequence of the frame that is being filled.
+    next: u64,
+    durable: u64,
+    pub(super) state: JournalState,
+    dead: Option<&'static str>,
+}
+
+impl Front {
+    pub(super) fn new(options: Options, last: u64, salt: Salt, mut state: JournalState) -> Self {
+        // Give up an unfinished snapshot: only the writer that began it could finish it.
+        state.give_up();
+        Self {
+            options,
+            open: None,
+            salt,
+            records: Vec::new(),
+            span: Span::default(),
+            waiting: Group::default(),
+            under_way: 0,
+            quick: false,
+            next: last + 1,
+            durable: last,
+            state,
+            dead: None,
+        }
+    }
+
+    /// Returns the sequence of the last frame that holds a record.
+    pub(super) fn last(&self) -> u64 {
+        if self.records.is_empty() { self.next - 1 } else { self.next }
+    }
+
+    /// Ends the current segment, and encrypts later ones with the current key of `keys`.
+    #[cfg(test)]
+    pub(super) fn use_keys(&mut self, keys: super::crypt::Keys) -> Result<()> {
+        self.roll()?;
+        self.options.keys = keys;
+        Ok(())
+    }
+
+    /// Makes every later call that would write fail, with the reason `why`.
+    pub(super) fn die(&mut self, why: &'static str) {
+        self.dead = Some(why);
+    }
+
+    /// Fails if an earlier error has stopped this writer: see [`Front::die`].
+    pub(super) fn require_alive(&self) -> Result<()> {
+        self.dead.map_or(Ok(()), |why| Err(Error::config(format!("cannot write to the journal: {why}"))))
+    }
+
+    /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
+    /// sequence of the last frame that holds any of the records.
+    pub(super) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
+        self.require_room()?;
+        fits(batch)?;
+        let reached = &self.state.reached;
+        let piece = match reached.names(&batch.partition) {
+            true => Piece::after(batch, reached.get(&batch.partition))?,
+            false => Some(Piece::whole(batch)),
+        };
+        let Some(piece) = piece else { return Ok(self.last()) };
+        let end = piece.end(batch);
+        let sequence = self.pieces(batch, piece, None, now)?;
+        self.state.reached.advance(&batch.partition, &end);
+        Ok(sequence)
+    }
+
+    /// Turns `batch` into a page of `snapshot`. Returns the sequence of the last frame that holds a part of that page.
+    pub(super) fn page(&mut self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+        self.require_room()?;
+        fits(batch)?;
+        self.require_open_snapshot(snapshot)?;
+        self.pieces(batch, Piece::whole(batch), Some(snapshot), now)
+    }
+
+    /// Fails if `snapshot` is not the one that is being written.
+    pub(super) fn require_open_snapshot(&self, snapshot: u64) -> Result<()> {
+        if self.state.open_snapshot() == Some(snapshot) {
+            return Ok(());
+        }
+        let text = format!(
+            "cannot write to the journal: driftless gave up snapshot {snapshot}, because the disk was full, changes \
+             were lost, or another snapshot began"
+        );
+        Err(Error::transient(text))
+    }
+
+    /// Gives up the snapshot that is being written. Returns whether there was one.
+    pub(super) fn give_up(&mut self) -> bool {
+        let open = self.state.open_snapshot().is_some();
+        self.state.give_up();
+        open
+    }
+
+    /// Turns `note` into a record, and returns the sequence of its frame. A `Began` note starts a new frame, because
+    /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
+    pub(super) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
+        self.require_room()?;
+        if matches!(note, Note::Began { .. }) {
+            self.seal();
+        }
+        self.roll_if_due(0, now)?;
+        self.begin(now)?;
+        records::encode_note(&mut self.records, note);
+        let sequence = self.next;
+        self.state.apply(note, sequence);
+        if matches!(note, Note::Gap { .. }) {
+            self.roll()?;
+        }
+        Ok(sequence)
+    }
+
+    /// Takes all waiting frames for the caller to write to the disk. Returns `None` if no frame waits. Reuses the empty
+    /// buffers of `spare` to collect the next frames.
+    pub(super) fn take(&mut self, spare: &mut Group) -> Option<Group> {
+        self.seal();
+        if self.waiting.bytes.is_empty() {
+            return None;
+        }
+        self.waiting.last = self.next - 1;
+        self.under_way = self.waiting.bytes.len();
+        Some(std::mem::replace(&mut self.waiting, std::mem::take(spare)))
+    }
+
+    /// Notes that the group from [`Front::take`] is durable. `last` is the sequence of its last frame.
+    pub(super) fn done(&mut self, last: u64) {
+        self.under_way = 0;
+        self.durable = last;
+    }
+
+    fn require_room(&self) -> Result<()> {
+        self.require_alive()?;
+        if self.under_way + self.waiting.bytes.len() + self.records.len() < self.options.waiting_bytes {
+            return Ok(());
+        }
+        Err(Error::transient("cannot write to the journal: its disk is too slow, and the buffer in memory is full"))
+    }
+
+    fn pieces(&mut self, batch: &Batch, mut piece: Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
+        self.roll_if_due(batch.tables().len(), now)?;
+        let taken = self.take_pieces(batch, &mut piece, snapshot, now);
+        // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
+        taken.inspect_err(|_| self.die("an internal error left the last batch incomplete; restart driftless"))
+    }
+
+    fn take_pieces(&mut self, batch: &Batch, rest: &mut Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
+        loop {
+            self.begin(now)?;
+            let room = self.options.frame_bytes.saturating_sub(self.records.len());
+            let piece = rest.split_off(batch, room);
+            let open = self.open.as_mut().expect("a segment must be open after `begin`");
+            records::encode_run(&mut self.records, &mut open.tables, &mut self.span, snapshot, batch, &piece)?;
+            self.state.latest = self.state.latest.max(self.span.latest);
+            let sequence = self.next;
+            if self.records.len() >= self.options.frame_bytes {
+                self.seal();
+            }
+            if rest.is_empty() {
+                return Ok(sequence);
+            }
+        }
+    }
+
+    /// Ends the current segment if it is too large or too old, or has no room for `tables` more table definitions.
+    fn roll_if_due(&mut self, tables: usize, now: Micros) -> Result<()> {
+        let Some(open) = &self.open else { return Ok(()) };
+        let size = open.size + self.records.len() as u64;
+        let full = open.tables.all().len() + tables > TABLES_MAX || size >= self.options.segment_bytes;
+        if full || now.saturating_sub(open.made) >= self.options.segment_age { self.roll() } else { Ok(()) }
+    }
+
+    /// Ends the current segment. The next record begins a new one.
+    fn roll(&mut self) -> Result<()> {
+        self.require_alive()?;
+        self.seal();
+        self.open = None;
+        Ok(())
+    }
+
+    /// Begins a segment if none is open. The segment's first record holds the position of each partition.
+    fn begin(&mut self, now: Micros) -> Result<()> {
+        if self.open.is_some() {
+            return Ok(());
+        }
+        let salt = (self.options.salt)();
+        let options = &self.options;
+        let head = SegmentHead {
+            lineage: options.lineage.clone(),
+            first: self.next,
+            made: now,
+            key: options.keys.current().map(super::crypt::Key::id),
+            salt,
+            previous: self.salt,
+        };
+        let bytes = head.encode()?;
+        let sealer = Sealer::new(&head, &bytes, &options.keys)?;
+        self.open = Some(OpenSegment { sealer, tables: Tables::default(), made: now, size: bytes.len() as u64 });
+        self.salt = salt;
+        self.waiting.begins.push(SegmentStart { at: self.waiting.bytes.len(), first: self.next, head: bytes });
+        records::encode_state(&mut self.records, &self.state);
+        Ok(())
+    }
+
+    /// Closes the frame that is being filled, if it holds any record.
+    fn seal(&mut self) {
+        if self.records.is_empty() {
+            return;
+        }
+        let open = self.open.as_mut().expect("a record must belong to an open segment");
+        let head = FrameHead {
+            sequence: self.next,
+            settled: self.durable,
+            earliest: self.span.earliest,
+            latest: self.span.latest,
+            ..FrameHead::default()
+        };
+        // [`Pack::WherePays`] packs every frame that is not full, because that delays nothing. It packs full frames
+        // only while they wait for a slow disk: if the disk is idle, packing would delay them.
+        let pack = match self.options.pack {
+            Pack::Never => false,
+            Pack::Always => true,
+            Pack::WherePays => {
+                let backlog = self.under_way > 0 && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
+                (backlog && !self.quick) || self.records.len() < self.options.frame_bytes
+            }
+        };
+        let before = self.waiting.bytes.len();
+        open.sealer.seal(&self.records, head, pack, &mut self.waiting.bytes);
+        open.size += (self.waiting.bytes.len() - before) as u64;
+        self.records.clear();
+        self.records.shrink_to(2 * self.options.frame_bytes);
+        self.span = Span::default();
+        self.next += 1;
+    }
+}
+
+/// Fails if a change of `batch` is too large for a frame, or comes after the end of its partition.
+fn fits(batch: &Batch) -> Result<()> {
+    let partition = &batch.partition;
+    if batch.is_open() && *batch.upto() == Position::End {
+        return Err(Error::bug(format!("cannot write to the journal: {partition} has a change after its end")));
+    }
+    let most = RECORDS_MAX / 2;
+    if batch.bytes() <= most
+        || batch.rows().all(|row| row.key.len() + row.body.len() + row.from.map_or(0, <[u8]>::len) <= most)
+    {
+        return Ok(());
+    }
+    let mib = most >> 20;
+    Err(Error::rejected(format!("cannot write to the journal: a change of {partition} is larger than {mib} MiB")))
+}

@@ -1,0 +1,73 @@
+//! The journal: a durable log of a source's changes on the local disk.
+//!
+//! A journal is a folder of *segments*. Each segment is a file of *frames*. Each frame has checksums and a *sequence*:
+//! its number in the journal, counted from 1. A frame holds records: *runs* of changes, *pages* of snapshots, and
+//! *notes* about events such as gaps.
+//!
+//! A [`Writer`] appends batches, with one fsync for all buffered data. A [`Reader`] returns them, beginning at a
+//! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
+//! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
+//! old segments. It keeps those that a registered reader (see [`Cursor`]) still needs, unless the journal is too large
+//! and [`Retention::outrun`] allows their removal.
+//!
+//! A snapshot holds all rows of the source. In the journal, its pages alternate with the changes that happened while
+//! driftless read the rows. A snapshot and the changes after it restore every later state, up to the next gap.
+//!
+//! The writer and the reader have no clock and start no thread: callers pass the time.
+//!
+//! `format` defines the bytes of segments and frames, `codec` those of records, and `crypt` their encryption.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`Writer`] and [`Reader`].
+
+mod back;
+pub mod check;
+mod codec;
+mod crypt;
+mod cursors;
+#[cfg(test)]
+mod damage_tests;
+#[cfg(test)]
+mod faulty;
+mod files;
+mod format;
+mod frame;
+mod front;
+#[cfg(test)]
+mod fuzz_tests;
+#[cfg(test)]
+mod golden_tests;
+mod inspect;
+#[cfg(test)]
+mod keep_tests;
+mod mark;
+pub mod past;
+mod pieces;
+mod reader;
+mod records;
+mod recover;
+#[cfg(test)]
+mod recover_tests;
+pub mod relay;
+mod retain;
+#[cfg(test)]
+mod roundtrip_tests;
+mod seek;
+#[cfg(test)]
+mod seek_tests;
+mod segment;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use codec::Snapshot;
+pub use crypt::{KEY, Key, Keys};
+pub use cursors::Cursor;
+pub use files::{Disk, DiskFile, Folder};
+pub use format::Salt;
+pub use inspect::{SegmentInfo, Verified, list, verify_beside};
+pub use reader::{Fetched, Reader, TornTail};
+pub use records::Note;
+pub use recover::Recovered;
+pub use retain::{Eviction, Held, Holder, Retained, Retention, clear};
+pub use seek::{Alias, aliases, reached, snapshots, unbroken};
+pub use writer::{OnDamage, Options, Pack, Writer};

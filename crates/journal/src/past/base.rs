@@ -1,0 +1,75 @@
+//! Finds the snapshot from which a state can be restored.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Position};
+
+use super::part;
+use super::recovery_point::RecoveryPoint;
+use crate::reader::{Fetched, Reader};
+use crate::records::Note;
+use crate::{Disk, Keys, Snapshot, snapshots};
+
+/// The snapshot from which a restore starts, and the changes that make it consistent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base {
+    /// The snapshot.
+    pub snapshot: Snapshot,
+    /// A restore applies the changes after this checkpoint on top of the snapshot's pages.
+    pub begin: Checkpoint,
+    /// From this checkpoint on, the restored state is consistent.
+    pub whole: Checkpoint,
+}
+
+/// Returns the newest complete snapshot that becomes consistent at or before `end`, or `None` if there is none.
+/// Compares positions in the journal, not times.
+///
+/// # Errors
+/// Corrupt, when the search reads a damaged part of the journal.
+pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, end: &RecoveryPoint) -> Result<Option<Base>> {
+    for snapshot in snapshots(disk, keys)?.into_iter().rev() {
+        // A snapshot that began after `end` may hold changes that are too new.
+        if snapshot.began > end.frame {
+            continue;
+        }
+        let (whole, _) = note(disk, keys, snapshot.ended, |note| match note {
+            Note::Ended { snapshot: id, whole: true, head, .. } if *id == snapshot.id => Some(head.clone()),
+            _ => None,
+        })?;
+        // `end` may not name a closed partition, because the journal may have forgotten it. The positions of its
+        // children decide instead.
+        let knows = |(partition, at): (&_, &Position)| end.at.names(partition) || *at == Position::End;
+        if !whole.iter().all(knows) || !end.at.covers_open_partitions(&whole) {
+            continue;
+        }
+        // The pages show everything that the journal held when the snapshot began.
+        let (_, held) = note(disk, keys, snapshot.began, |note| match note {
+            Note::Began { snapshot: id, .. } if *id == snapshot.id => Some(Checkpoint::default()),
+            _ => None,
+        })?;
+        let begin = held.iter().map(|(partition, at)| (partition.clone(), part::closed(at))).collect();
+        return Ok(Some(Base { snapshot, begin, whole }));
+    }
+    Ok(None)
+}
+
+/// Calls `wanted` on each note in `frame`, until `wanted` returns a checkpoint. Returns that checkpoint, and the
+/// journal's positions at that note.
+fn note(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    frame: u64,
+    wanted: impl Fn(&Note) -> Option<Checkpoint>,
+) -> Result<(Checkpoint, Checkpoint)> {
+    let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
+    let mut head = None;
+    reader.skip_until(frame, |fetched, _| {
+        if let Fetched::Note(note) = fetched {
+            head = wanted(note);
+        }
+        head.is_some()
+    })?;
+    let lacks = || Error::corrupt(format!("cannot read the journal: frame {frame} lacks a snapshot's start or end"));
+    Ok((head.ok_or_else(lacks)?, reader.reached().clone()))
+}

@@ -1,0 +1,156 @@
+//! Reads the past of a source from its journal: the changes between two checkpoints, and the snapshots that the journal
+//! keeps. A [`Span`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
+//! open.
+//!
+//! [`Past`] is a [`Source`] like any other, and [`Pages`] is a [`Store`]. So a pipeline copies them to a destination as
+//! it copies a live source.
+//!
+//! Invariants: a span begins and ends between source transactions. Nothing after a gap or damage is ever returned. A
+//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`Past`] does not
+//! wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
+
+mod base;
+mod pages;
+mod part;
+mod recovery_point;
+mod span_reader;
+mod tail;
+#[cfg(test)]
+mod tests;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use driftless_core::error::{Error, Fault};
+use driftless_core::model::{Checkpoint, Micros, Position};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use tokio::sync::watch;
+
+pub use self::base::{Base, base};
+pub use self::pages::{EmptyStore, Pages};
+pub use self::recovery_point::{Bound, RecoveryPoint, find_point};
+use self::span_reader::SpanReader;
+pub use self::span_reader::{Survey, survey};
+use self::tail::PastTail;
+use super::{Disk, Keys};
+
+/// How fast the past is replayed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Speed {
+    /// As fast as the destination takes the changes.
+    Max,
+    /// At this multiple of the original speed. The commit times of the changes give the original speed.
+    Times(f64),
+}
+
+/// The range of a journal that is replayed.
+#[derive(Clone)]
+pub struct Span {
+    /// The journal's folder.
+    pub disk: Arc<dyn Disk>,
+    /// The keys to read the journal with.
+    pub keys: Keys,
+    /// The sequence of the last frame that may be read.
+    pub through: u64,
+    /// The checkpoint at which the span begins. No transaction is open there.
+    pub begin: Checkpoint,
+    /// The frame at which reading starts. No earlier frame holds a change after `begin`.
+    pub frame: u64,
+    /// The checkpoint at which the destination becomes consistent. From there on, each of its states once existed at
+    /// the source. For a restore, this is where the snapshot becomes consistent. Otherwise it equals `begin`.
+    pub whole: Checkpoint,
+    /// The checkpoint at which the span ends. No transaction is open there.
+    pub end: Checkpoint,
+}
+
+/// A source that replays a range of a journal. A pipeline follows it like a live source.
+pub struct Past(Arc<Shared>);
+
+/// The state that a [`Past`] and its tail share.
+struct Shared {
+    span: Span,
+    speed: Speed,
+    /// Whether the engine has asked the tail for a batch. From then on, `Past::head` returns the end of the span.
+    polled: AtomicBool,
+    /// Whether the destination has stored the whole span durably.
+    done: watch::Sender<bool>,
+    /// The last error from reading the journal.
+    last_error: Mutex<Option<(Fault, String)>>,
+}
+
+impl Past {
+    /// Creates a source that replays `span`. Reads nothing yet.
+    pub fn new(span: Span, speed: Speed) -> Arc<Self> {
+        let (polled, done, last_error) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
+        Arc::new(Self(Arc::new(Shared { span, speed, polled, done, last_error })))
+    }
+
+    /// Returns a receiver that becomes true when the destination has stored the whole span durably.
+    pub fn done(&self) -> watch::Receiver<bool> {
+        self.0.done.subscribe()
+    }
+
+    /// Returns the last error from reading the journal, if there was one.
+    pub fn last_error(&self) -> Option<Error> {
+        let last_error = self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        last_error.as_ref().map(|(fault, text)| Error::new(*fault, text.clone()))
+    }
+}
+
+impl Shared {
+    /// Notes that the destination durably has everything up to `upto`.
+    fn passed(&self, upto: &Checkpoint) {
+        if upto.covers(&self.span.end) {
+            self.done.send_replace(true);
+        }
+    }
+
+    /// Remembers `error`, and returns it for the pipeline. Turns PositionLost into Corrupt, so that the pipeline does
+    /// not resync. A resync compares the destination with the source's current state, and a replay has none.
+    fn record_error(&self, error: Error) -> Error {
+        let fault = if error.fault() == Fault::PositionLost { Fault::Corrupt } else { error.fault() };
+        let text = error.to_string();
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((fault, text.clone()));
+        Error::new(fault, text)
+    }
+}
+
+impl Source for Past {
+    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
+
+    /// Until the engine asks the tail for a batch, returns [`Span::whole`], which tells the engine where the
+    /// destination becomes consistent. Afterwards returns [`Span::end`]. Both results also list the partitions that
+    /// ended before the span, so that the engine does not forget them.
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        let span = &self.0.span;
+        // ORDERING: Relaxed, because the same task uses the tail and asks for heads.
+        let mut head = if self.0.polled.load(Ordering::Relaxed) { span.end.clone() } else { span.whole.clone() };
+        let ended = span.begin.iter().filter(|(_, at)| **at == Position::End);
+        ended.for_each(|(partition, at)| head.advance(partition, at));
+        Box::pin(async { Ok(head) })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async { Ok(self.0.span.begin.clone()) })
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let (span, from) = (self.0.span.clone(), from.tail());
+            let (own, fill) = (from.clone(), pool.batch_bytes());
+            let opened = tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
+            let opened = opened.map_err(|_| Error::bug("cannot open the journal: the task has panicked"))?;
+            let span_reader = opened.map_err(|error| self.0.record_error(error))?;
+            // ORDERING: Relaxed, see `head`.
+            self.0.polled.store(false, Ordering::Relaxed);
+            self.0.passed(&from);
+            Ok(Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from)) as Box<dyn Tail>)
+        })
+    }
+}
+
+/// Returns the time `at` as text, for messages.
+fn instant(at: Micros) -> String {
+    jiff::Timestamp::from_microsecond(at).map_or_else(|_| "an unknown time".to_owned(), |at| at.to_string())
+}

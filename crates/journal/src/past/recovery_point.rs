@@ -1,0 +1,249 @@
+//! Resolves a time or a position to a *recovery point*: the last checkpoint up to that target at which no source
+//! transaction is open.
+//!
+//! For a time, driftless reads the log in order and stops before the first transaction that was committed after that
+//! time, like PostgreSQL's `recovery_target_time`. So commit times need not be in order. Each partition has its own
+//! stopping point.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position};
+
+use super::{instant, part};
+use crate::reader::{Fetched, Reader};
+use crate::records::{JournalState, Note};
+use crate::segment::{head_of, segments};
+use crate::{Disk, Keys};
+
+/// A target in a journal, like a recovery target in PostgreSQL. [`find_point`] resolves it to a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Bound {
+    /// Stop before the first transaction that was committed after this time.
+    Time(Micros),
+    /// Stop at the last transaction boundary at or before this position of this partition.
+    Position(PartitionId, Position),
+    /// The end of the journal.
+    End,
+}
+
+/// A checkpoint in a journal at which no source transaction is open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryPoint {
+    /// The position of each partition.
+    pub at: Checkpoint,
+    /// The sequence of the frame that holds the first change after `at`. If no change follows, one more than the last
+    /// frame that was read.
+    pub frame: u64,
+    /// Whether the journal has a change after `at`.
+    pub has_more: bool,
+    /// The latest known commit time up to `at`; 0 if none is known. Meaningful only for [`Bound::Time`].
+    pub latest: Micros,
+}
+
+/// Resolves `bound` to a checkpoint between source transactions. Reads no frame after `through`.
+///
+/// # Errors
+/// PositionLost, when the journal begins after `bound`, or ends before the position in `bound`; Corrupt, when anything
+/// on the way there is damaged; Config, when the journal is empty, holds no commit times, or captured nothing around
+/// the time in `bound`.
+pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
+    let at_segment = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
+    match bound {
+        Bound::Time(time) => {
+            let all = segments(&**disk)?;
+            for first in all.iter().rev() {
+                let Some(state) = at_segment(*first).initial_state()? else { continue };
+                // Read the whole segment: a search by times would skip frames without times.
+                if state.latest <= *time {
+                    refuse_gap(disk, *first, &state, *time)?;
+                    return seek(at_segment(*first), bound, state.latest, through);
+                }
+            }
+            let Some(first) = all.first() else { return Err(empty_journal()) };
+            Err(Error::position_lost(format!("cannot find that time: the journal begins later, at frame {first}")))
+        }
+        Bound::Position(partition, position) => {
+            seek(Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?, bound, 0, through)
+        }
+        Bound::End => {
+            // The newest segment may be empty. Then use the one before it.
+            for first in segments(&**disk)?.into_iter().rev().take(2) {
+                let found = seek(at_segment(first), bound, 0, through)?;
+                if found.frame > first {
+                    return Ok(found);
+                }
+            }
+            Err(empty_journal())
+        }
+    }
+}
+
+/// Fails if `time` lies in a gap just before the segment `first`: the source's state at that time is unknown. `state`
+/// is the journal's state at the start of the segment. A gap leaves `state` without positions (and so does a new
+/// journal, where `first` is 1). The gap lasts from the last captured change until the segment's creation.
+fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
+    if !state.reached.is_empty() || first == 1 {
+        return Ok(());
+    }
+    let made = head_of(&**disk, first)?.map_or(0, |head| head.made);
+    if time >= made {
+        return Ok(());
+    }
+    let (time, from, to) = (instant(time), instant(state.latest), instant(made));
+    Err(Error::config(format!(
+        "cannot find {time} in the journal: driftless captured nothing between {from} and {to}, so the state at that \
+         time is unknown"
+    )))
+}
+
+fn empty_journal() -> Error {
+    Error::config("cannot find a position in the journal: the journal is still empty")
+}
+
+/// Reads from `reader` up to the recovery point for `bound`. `latest` is the latest commit time before the point where
+/// `reader` starts. The caller passes that time because a new reader may not know it yet.
+fn seek(mut reader: Reader, bound: &Bound, latest: Micros, through: u64) -> Result<RecoveryPoint> {
+    let mut seeker = Seeker {
+        bound,
+        at: Checkpoint::default(),
+        stopped: BTreeSet::new(),
+        open: BTreeMap::new(),
+        began: false,
+        frame: 0,
+        latest: reader.state.latest.max(latest),
+    };
+    if !reader.reached().is_empty() {
+        seeker.begin(reader.reached(), None);
+    }
+    loop {
+        let mut batch = Batch::unpooled();
+        let latest = reader.state.latest.max(latest);
+        match reader.next(&mut batch, usize::MAX, through)? {
+            Fetched::Run => {
+                if !seeker.began {
+                    seeker.begin(reader.reached(), Some(&batch));
+                }
+                if seeker.take(&batch)? {
+                    seeker.stop_at(&batch.partition, reader.sequence());
+                } else {
+                    seeker.follow(&batch, reader.sequence());
+                    seeker.latest = seeker.latest.max(latest);
+                }
+                if seeker.is_done() {
+                    break;
+                }
+            }
+            // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
+            // reached.
+            Fetched::Note(Note::Gap { .. }) if !seeker.stopped.is_empty() => break,
+            Fetched::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
+                seeker.at.retain(|partition| !lost.names(partition) || seeker.stopped.contains(partition));
+            }
+            Fetched::Note(_) | Fetched::Page(_) => {}
+            Fetched::End => break,
+            Fetched::Torn(cut) => return Err(cut.into_error()),
+        }
+    }
+    if !seeker.began {
+        seeker.begin(reader.reached(), None);
+    }
+    let has_more = seeker.frame != 0;
+    let frame = if has_more { seeker.frame } else { reader.needs() };
+    Ok(RecoveryPoint { at: seeker.at, frame, has_more, latest: seeker.latest })
+}
+
+struct Seeker<'b> {
+    bound: &'b Bound,
+    at: Checkpoint,
+    /// The partitions whose stopping point was found.
+    stopped: BTreeSet<PartitionId>,
+    /// For each partition with an open transaction, the frame in which that transaction began.
+    open: BTreeMap<PartitionId, u64>,
+    began: bool,
+    frame: u64,
+    latest: Micros,
+}
+
+impl Seeker<'_> {
+    /// Starts each partition at its position in `reached`. If the reader has already returned a batch, `reached`
+    /// includes that batch. Pass the batch as `first`, so that its partition starts before it.
+    fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
+        self.began = true;
+        for (partition, position) in reached.iter() {
+            let at = first.filter(|batch| batch.partition == *partition).map_or(position, |batch| batch.base());
+            self.at.advance(partition, &part::closed(at));
+        }
+    }
+
+    /// Notes that the search has stopped for `partition`, in `frame`. The partition's remaining changes begin in
+    /// `frame`, or in an earlier frame if a transaction is still open. `self.frame` keeps the earliest such frame of
+    /// all partitions.
+    fn stop_at(&mut self, partition: &PartitionId, frame: u64) {
+        let frame = self.open.remove(partition).unwrap_or(frame);
+        self.frame = if self.frame == 0 { frame } else { self.frame.min(frame) };
+    }
+
+    /// Remembers in which frame a transaction began, if it is still open at the end of `batch`. `frame` is the batch's
+    /// frame.
+    fn follow(&mut self, batch: &Batch, frame: u64) {
+        if !batch.is_open() {
+            self.open.remove(&batch.partition);
+        } else if batch.marks().is_empty() {
+            self.open.entry(batch.partition.clone()).or_insert(frame);
+        } else {
+            self.open.insert(batch.partition.clone(), frame);
+        }
+    }
+
+    /// Advances `at` through `batch`. Returns true if the partition's stopping point lies before the end of the batch.
+    fn take(&mut self, batch: &Batch) -> Result<bool> {
+        let partition = &batch.partition;
+        if self.stopped.contains(partition) {
+            return Ok(true);
+        }
+        if !self.at.names(partition) {
+            self.at.advance(partition, &part::closed(batch.base()));
+        }
+        let mut marks = batch.marks().iter().peekable();
+        for index in 0..=batch.len() {
+            while let Some(mark) = marks.next_if(|mark| mark.changes <= index) {
+                if matches!(self.bound, Bound::Position(own, at) if own == partition && mark.upto > *at) {
+                    return Ok(self.stopped.insert(partition.clone()));
+                }
+                self.at.advance(partition, &mark.upto);
+            }
+            let Bound::Time(time) = self.bound else { continue };
+            let Some(row) = (index < batch.len()).then(|| batch.row(index)) else { continue };
+            let at = row.at;
+            // Items that only accompany changes, such as values of sequences, have no commit time.
+            if row.table.is_pseudo() {
+                continue;
+            }
+            if at == 0 {
+                return Err(Error::config(
+                    "cannot find a time in the journal: its changes have no commit times, because the source does not \
+                     record them; use positions instead",
+                ));
+            }
+            if at > *time {
+                return Ok(self.stopped.insert(partition.clone()));
+            }
+            self.latest = self.latest.max(at);
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the search is complete.
+    fn is_done(&self) -> bool {
+        match self.bound {
+            Bound::End => false,
+            Bound::Position(..) => !self.stopped.is_empty(),
+            Bound::Time(_) => {
+                let done = |(name, at): (&PartitionId, &Position)| *at == Position::End || self.stopped.contains(name);
+                !self.stopped.is_empty() && self.at.iter().all(done)
+            }
+        }
+    }
+}

@@ -1,0 +1,433 @@
+//! Reads a journal: returns what was written, in the same order. `seek` finds where reading begins.
+//!
+//! Invariant: a reader returns a record only if the record's frame and all frames read before it are undamaged. The
+//! reader also checks that no frame is missing, and that each segment continues the previous segment. Damaged or
+//! missing data causes an error that names the segment and the offset. Every later call returns the same error. At a
+//! torn tail (a write that a crash cut short), the reader stops and reports the torn tail.
+//!
+//! A reader needs memory for one frame as it is on the disk, one unpacked frame, and the caller's batch. A large run
+//! comes in pieces.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Table};
+
+use super::crypt::Keys;
+use super::files::Disk;
+use super::format::{Salt, segment_name};
+use super::mark::Mark;
+use super::records::{self, JournalState, Note, Record, Run, Tables};
+use super::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
+
+/// LIMIT: after a large frame, the buffer is shrunk again to this many bytes.
+const KEEP: usize = 1 << 20;
+
+/// The end of a journal where a crash interrupted a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TornTail {
+    /// The name of the segment's file.
+    pub segment: String,
+    /// The offset at which the segment's last sound frame ends.
+    pub at: u64,
+    /// The size of the incomplete write: how many bytes follow the last sound frame.
+    pub bytes: u64,
+}
+
+impl TornTail {
+    /// Turns the torn tail into a Corrupt error. Use it if frames after this point were already durable.
+    pub(super) fn into_error(self) -> Error {
+        let Self { segment, at, .. } = self;
+        Error::corrupt(format!(
+            "cannot read the journal: segment {segment} is truncated at byte {at}, before frames that were already \
+             durable"
+        ))
+    }
+}
+
+/// What [`Reader::next`] has read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fetched {
+    /// The reader has filled the caller's batch with changes: all or a part of a batch that was appended.
+    Run,
+    /// The reader has filled the caller's batch with rows of the snapshot with this number.
+    Page(u64),
+    /// An event that readers must know about, such as a gap.
+    Note(Note),
+    /// The reader has reached the current end of the journal.
+    End,
+    /// There is nothing more to read, and the last write is incomplete. This happens only if the reader goes beyond the
+    /// last durable frame ([`super::Writer::durable`]).
+    Torn(TornTail),
+}
+
+/// The saved state of a reader between two frames. A new reader can continue from it.
+#[derive(Clone)]
+pub(super) struct ResumePoint {
+    /// The sequence of the segment's first frame.
+    first: u64,
+    at: u64,
+    next: u64,
+    link: Option<(Salt, String)>,
+    tables: Tables,
+    pub(super) state: JournalState,
+}
+
+/// Reads a journal, even while a writer appends to it.
+pub struct Reader {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) keys: Keys,
+    pub(super) segment: Option<Segment>,
+    /// The salt and the lineage of the previous segment.
+    link: Option<(Salt, String)>,
+    tables: Tables,
+    /// The offset at which the frame in `records` begins in its segment.
+    frame: u64,
+    pub(super) records: Vec<u8>,
+    /// How many bytes of `records` were read.
+    used: usize,
+    /// The offset in `records` at which the last returned record begins.
+    record: usize,
+    run: Option<Run>,
+    /// The partition of the last returned run, and that partition's position before the run. `rewind` restores it.
+    before: Option<(PartitionId, Option<Position>)>,
+    /// Whether the next record is the first one of a segment.
+    begins: bool,
+    /// The sequence of the next frame.
+    next: u64,
+    pub(super) state: JournalState,
+    /// The checkpoint from which the consumer resumed. The first run of each partition must continue from there. `None`
+    /// if the checkpoint is unknown, or after a gap.
+    pub(super) from: Option<Checkpoint>,
+    /// The error for the damage that was found. Every later call returns it again.
+    sticky_error: Option<String>,
+}
+
+impl Reader {
+    /// Creates a reader at the beginning of the segment whose first frame is `first`.
+    pub(super) fn at_segment(disk: Arc<dyn Disk>, keys: Keys, first: u64) -> Self {
+        Self {
+            disk,
+            keys,
+            segment: None,
+            link: None,
+            tables: Tables::default(),
+            frame: 0,
+            records: Vec::new(),
+            used: 0,
+            record: 0,
+            run: None,
+            before: None,
+            begins: false,
+            next: first,
+            state: JournalState::default(),
+            from: None,
+            sticky_error: None,
+        }
+    }
+
+    /// Returns the state of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
+    /// frames.
+    pub(super) fn resume_point(&self) -> Option<ResumePoint> {
+        let segment =
+            self.segment.as_ref().filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
+        Some(ResumePoint {
+            first: segment.head().first,
+            at: segment.at(),
+            next: self.next,
+            link: self.link.clone(),
+            tables: self.tables.clone(),
+            state: self.state.clone(),
+        })
+    }
+
+    /// Creates a reader that continues at `point`, where an earlier reader stopped.
+    ///
+    /// # Errors
+    /// As [`Reader::next`]; PositionLost, when retention removed the segment.
+    pub(super) fn resume(disk: Arc<dyn Disk>, keys: Keys, point: &ResumePoint) -> Result<Self> {
+        let name = segment_name(point.first);
+        let Some(mut segment) = Segment::open(&*disk, point.first, Some(&keys))? else {
+            return Err(damaged(&name, 0, "its header is incomplete"));
+        };
+        segment.go_to(point.at, point.next);
+        let (link, tables, state) = (point.link.clone(), point.tables.clone(), point.state.clone());
+        let reader = Self::at_segment(disk, keys, point.next);
+        Ok(Self { segment: Some(segment), link, tables, state, ..reader })
+    }
+
+    /// Returns, for each partition, the position after the last returned change. If no change of a partition was
+    /// returned yet, the partition has the position at which reading began.
+    pub fn reached(&self) -> &Checkpoint {
+        &self.state.reached
+    }
+
+    /// Returns the tables that the current segment has defined so far.
+    pub(super) fn tables(&self) -> &[Arc<Table>] {
+        self.tables.all()
+    }
+
+    /// Returns the sequence of the last frame that was read. Before the first read, this is one less than the sequence
+    /// of the starting frame.
+    pub fn sequence(&self) -> u64 {
+        self.next - 1
+    }
+
+    /// Returns the sequence of the first frame that still has unread records. A [`super::Cursor`] saves this sequence,
+    /// so that reading can continue after a restart.
+    pub fn needs(&self) -> u64 {
+        if self.is_idle() { self.next } else { self.next - 1 }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.run.is_none() && self.used == self.records.len()
+    }
+
+    /// Returns the sequence of the last durable frame, which the writer records in the mark file. A reader in another
+    /// process may read up to that frame. Without a mark file, returns `u64::MAX`: the reader may read everything, but
+    /// the last write may be incomplete.
+    pub fn settled(disk: &dyn Disk) -> u64 {
+        // Read the file twice if necessary: the writer may be overwriting it.
+        Mark::read(disk).or_else(|| Mark::read(disk)).map_or(u64::MAX, |mark| mark.sequence)
+    }
+
+    /// Reads the next run or page into the empty `batch`, or returns a note or the end. If a run or page is larger than
+    /// `fill` bytes, it comes in pieces of about that size. Reads no frame after `through`. For `through`, pass
+    /// [`super::Writer::durable`] in the writer's process, and [`Reader::settled`] in any other process.
+    ///
+    /// # Errors
+    /// Corrupt, with segment, offset and sequence, when data is damaged or missing. The batch is then useless, and each
+    /// later call fails again. PositionLost, when retention removed the next frame. A reader from
+    /// [`Reader::at_checkpoint`] also returns PositionLost when a partition does not continue from the consumer's
+    /// checkpoint.
+    pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
+        if let Some(sticky_error) = &self.sticky_error {
+            return Err(Error::corrupt(sticky_error.clone()));
+        }
+        let fetched = self.step(batch, fill, through);
+        if let Err(error) = &fetched
+            && error.fault() == Fault::Corrupt
+            && !self.is_idle()
+        {
+            self.sticky_error = Some(error.to_string());
+        }
+        fetched
+    }
+
+    fn step(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
+        // The initial seek may have read one frame further than `through`.
+        if !self.is_idle() && self.sequence() > through {
+            return Ok(Fetched::End);
+        }
+        loop {
+            if let Some(mut run) = self.run.take() {
+                let done = run.fill(&self.records, &mut self.used, &self.tables, batch, fill);
+                let (done, snapshot) = (done.map_err(|error| self.with_location(error))?, run.snapshot);
+                if snapshot.is_none() {
+                    self.state.reached.advance(&run.partition, &run.base);
+                }
+                self.run = (!done).then_some(run);
+                return Ok(snapshot.map_or(Fetched::Run, Fetched::Page));
+            }
+            if self.used < self.records.len() {
+                self.record = self.used;
+                if let Some(note) = self.take()? {
+                    return Ok(Fetched::Note(note));
+                }
+                continue;
+            }
+            if self.next > through {
+                return Ok(Fetched::End);
+            }
+            if let Some(end) = self.advance()? {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// Goes back to the beginning of the last returned record, so that the next call returns it again.
+    pub(super) fn rewind(&mut self) {
+        (self.used, self.run) = (self.record, None);
+        if let Some((partition, position)) = self.before.take() {
+            self.state.reached.retain(|known| *known != partition);
+            if let Some(position) = position {
+                self.state.reached.advance(&partition, &position);
+            }
+        }
+    }
+
+    /// Returns the state of the journal at the beginning of the segment where this reader is, or `None` if the segment
+    /// has no sound frame yet.
+    pub(super) fn initial_state(mut self) -> Result<Option<JournalState>> {
+        if self.advance()?.is_some() {
+            return Ok(None);
+        }
+        match self.decode()? {
+            Record::State(state) => Ok(Some(state)),
+            _ => Err(self.damage("a record of this type is not allowed here")),
+        }
+    }
+
+    /// Returns where reading stopped: the segment's first sequence, the offset at which its last sound frame ends, and
+    /// that frame's sequence.
+    pub(super) fn stopped_at(&self) -> (u64, u64, u64) {
+        match &self.segment {
+            None => (self.next, 0, self.next - 1),
+            Some(segment) if self.sticky_error.is_some() => (segment.head().first, self.frame, self.next - 2),
+            Some(segment) => (segment.head().first, segment.at(), self.next - 1),
+        }
+    }
+
+    /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
+    pub(super) fn salt(&self) -> Salt {
+        let before = self.link.as_ref().map(|(salt, _)| *salt);
+        let own = self.segment.as_ref().map(Segment::head).filter(|head| head.first < self.next);
+        own.map(|head| head.salt).or(before).unwrap_or_default()
+    }
+
+    fn decode(&mut self) -> Result<Record> {
+        records::decode(&self.records, &mut self.used, &mut self.tables).map_err(|error| self.with_location(error))
+    }
+
+    fn take(&mut self) -> Result<Option<Note>> {
+        match (self.decode()?, std::mem::take(&mut self.begins)) {
+            (Record::State(state), true) => {
+                if self.link.is_some() && state.reached != self.state.reached {
+                    return Err(self.damage("the segment does not begin at the positions where the previous one ended"));
+                }
+                // `advance` has already counted the commit times of this frame. Keep the later time.
+                let latest = state.latest.max(self.state.latest);
+                self.state = JournalState { latest, ..state };
+                Ok(None)
+            }
+            (Record::State(_), false) | (_, true) => Err(self.damage("a record of this type is not allowed here")),
+            (Record::Run(run), false) => {
+                self.check_continuity(&run)?;
+                let known = &self.state.reached;
+                let at = known.names(&run.partition).then(|| known.get(&run.partition).clone());
+                self.before = run.snapshot.is_none().then(|| (run.partition.clone(), at));
+                self.run = Some(run);
+                Ok(None)
+            }
+            (Record::Note(note), false) => {
+                self.before = None;
+                self.state.apply(&note, self.next - 1);
+                let (Note::Gap { lost, .. }, Some(from)) = (&note, &self.from) else { return Ok(Some(note)) };
+                if lost.iter().all(|(partition, at)| from.get(partition) > at) {
+                    // The consumer is past the gap already.
+                    return Ok(None);
+                }
+                self.from = None;
+                Ok(Some(note))
+            }
+        }
+    }
+
+    /// Fails if changes are missing between `run` and the earlier changes of its partition.
+    fn check_continuity(&mut self, run: &Run) -> Result<()> {
+        if run.snapshot.is_some() {
+            return Ok(());
+        }
+        let (partition, base) = (&run.partition, &run.base);
+        if self.state.reached.names(partition) {
+            let at = self.state.reached.get(partition);
+            if base <= at {
+                return Ok(());
+            }
+            let text = format!("changes of {partition} between {at} and {base} are missing, and no gap is recorded");
+            return Err(self.damage(&text));
+        }
+        match &self.from {
+            Some(from) if base > from.get(partition) => {
+                let at = from.get(partition);
+                self.used = self.record;
+                Err(Error::position_lost(format!(
+                    "cannot read the journal from {partition} {at}: the journal holds only the changes after {base}"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the segment, offset and sequence of the current frame to an error.
+    fn with_location(&self, error: Error) -> Error {
+        let name = self.segment.as_ref().map_or("", Segment::name);
+        error.during(format!("read journal segment {name} at byte {}, frame {}", self.frame, self.sequence()))
+    }
+
+    fn damage(&self, what: &str) -> Error {
+        self.with_location(Error::corrupt(what))
+    }
+
+    /// Reads the next frame into `records`, and returns `None`. If there is no further frame, returns how the journal
+    /// ends.
+    fn advance(&mut self) -> Result<Option<Fetched>> {
+        self.records.clear();
+        self.records.shrink_to(KEEP);
+        self.used = 0;
+        loop {
+            let Some(segment) = &mut self.segment else {
+                if let Some(end) = self.enter()? {
+                    return Ok(Some(end));
+                }
+                continue;
+            };
+            let at = segment.at();
+            match segment.next(&*self.disk, &mut self.records) {
+                Ok(Found::Frame(head)) => {
+                    (self.frame, self.next) = (at, self.next + 1);
+                    self.state.latest = self.state.latest.max(head.latest);
+                    return Ok(None);
+                }
+                Ok(Found::Torn(bytes)) => {
+                    self.records.clear();
+                    return Ok(Some(Fetched::Torn(TornTail { segment: segment.name().to_owned(), at, bytes })));
+                }
+                Ok(Found::End) => return Ok(Some(Fetched::End)),
+                Ok(Found::Next) => {
+                    self.link = Some((segment.head().salt, segment.head().lineage.clone()));
+                    self.segment = None;
+                }
+                Err(error) => {
+                    self.records.clear();
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// Opens the segment that begins with the next frame, and returns `None`. If there is no such segment, returns how
+    /// the journal ends.
+    fn enter(&mut self) -> Result<Option<Fetched>> {
+        // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
+        // names.
+        let settled = Mark::read(&*self.disk).map_or(0, |mark| mark.sequence);
+        let (next, all) = (self.next, segments(&*self.disk)?);
+        if !all.contains(&next) {
+            return match all.iter().find(|first| **first > next) {
+                Some(first) if *first == all[0] && self.link.is_some() => Err(outrun(next)),
+                Some(first) => Err(missing(next, first - 1)),
+                None if settled >= next => Err(missing(next, settled)),
+                None => Ok(Some(Fetched::End)),
+            };
+        }
+        self.tables = Tables::default();
+        self.begins = true;
+        let name = segment_name(next);
+        let Some(segment) = Segment::open(&*self.disk, next, Some(&self.keys))? else {
+            let settled = Mark::read(&*self.disk).map_or(0, |mark| mark.sequence);
+            if settled >= next || segments(&*self.disk)?.last() != Some(&next) {
+                return Err(damaged(&name, 0, "its header is incomplete"));
+            }
+            let bytes = segment_size(&*self.disk, next)?;
+            return Ok(Some(Fetched::Torn(TornTail { segment: name, at: 0, bytes })));
+        };
+        if let Some((salt, lineage)) = &self.link
+            && (segment.head().previous != *salt || segment.head().lineage != *lineage)
+        {
+            return Err(damaged(&name, 0, "it is not the segment that was written after the previous one"));
+        }
+        self.segment = Some(segment);
+        Ok(None)
+    }
+}

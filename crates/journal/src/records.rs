@@ -1,0 +1,474 @@
+//! Encodes and decodes the records of a journal: runs of changes, pages of snapshots, and notes about events.
+//!
+//! Invariant: decoding returns what was encoded, positions included. Anything else is an error and never a panic.
+//! `codec` defines the bytes. Pure: does no I/O.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
+
+use super::codec::{
+    Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, kind, put, put_checkpoint, take,
+    take_checkpoint,
+};
+use super::pieces::Piece;
+
+/// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
+pub(super) const TABLES_MAX: usize = u16::MAX as usize;
+/// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
+const SNAPSHOTS_MAX: usize = 1000;
+
+/// An event that the journal records beside the changes and the snapshots' items.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// Changes are missing here. The partitions in `lost` do not continue from their earlier positions.
+    Gap {
+        /// When the gap was found.
+        at: Micros,
+        /// Why the changes are missing, in one sentence.
+        why: String,
+        /// The last position of each affected partition before the gap. After the gap, each partition restarts at any
+        /// position or never appears again.
+        lost: Checkpoint,
+    },
+    /// These partitions have ended, and the journal stops tracking their positions.
+    Forgot(Checkpoint),
+    /// A snapshot begins. Its pages follow, and between them the changes that happen at the same time.
+    Began {
+        /// The number of the snapshot.
+        snapshot: u64,
+        /// When the snapshot began, by the writer's clock.
+        at: Micros,
+        /// The source's newest position when the snapshot began. The pages may or may not include later changes.
+        head: Checkpoint,
+    },
+    /// A snapshot ends.
+    Ended {
+        /// The number of the snapshot.
+        snapshot: u64,
+        /// When the snapshot ended, by the writer's clock.
+        at: Micros,
+        /// Whether all pages of the snapshot were written. If not, the snapshot was given up.
+        whole: bool,
+        /// The source position at which the snapshot is consistent. The pages, plus the changes up to this position,
+        /// give the source's state there. Empty if the snapshot was given up.
+        head: Checkpoint,
+    },
+    /// driftless allowed the source to discard its history up to these positions.
+    Released(Checkpoint),
+}
+
+/// A summary of a journal up to some record: positions, latest commit time and snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub(super) struct JournalState {
+    /// The position that each partition has reached.
+    pub(super) reached: Checkpoint,
+    /// The latest known commit time so far.
+    pub(super) latest: Micros,
+    /// The number of the last snapshot that was begun.
+    pub(super) last_snapshot: u64,
+    /// The snapshots, oldest first. The last one may be unfinished; then its `ended` is 0.
+    pub(super) snapshots: Vec<Snapshot>,
+}
+
+impl JournalState {
+    /// Updates the state with `note`, which is in the frame `sequence`.
+    pub(super) fn apply(&mut self, note: &Note, sequence: u64) {
+        match note {
+            Note::Gap { lost, .. } => {
+                self.reached.retain(|partition| !lost.names(partition));
+                // Changes that happened during the current snapshot are missing, so it can never become complete.
+                self.give_up();
+            }
+            Note::Forgot(positions) => self.reached.retain(|partition| !positions.names(partition)),
+            Note::Began { snapshot, at, .. } => {
+                self.give_up();
+                self.last_snapshot = *snapshot;
+                let excess = (self.snapshots.len() + 1).saturating_sub(SNAPSHOTS_MAX);
+                self.snapshots.drain(..excess);
+                let begun = Snapshot { id: *snapshot, began: sequence, began_at: *at, ended: 0, ended_at: 0 };
+                self.snapshots.push(begun);
+            }
+            Note::Ended { snapshot, at, whole, .. } => {
+                if !whole {
+                    self.give_up();
+                } else if let Some(open) = self.snapshots.last_mut().filter(|s| s.id == *snapshot && s.ended == 0) {
+                    (open.ended, open.ended_at) = (sequence, *at);
+                }
+            }
+            Note::Released(_) => {}
+        }
+    }
+
+    /// Returns the number of the snapshot that is being written, if there is one.
+    pub(super) fn open_snapshot(&self) -> Option<u64> {
+        self.snapshots.last().filter(|snapshot| snapshot.ended == 0).map(|snapshot| snapshot.id)
+    }
+
+    /// Forgets the snapshot that is being written, if there is one.
+    pub(super) fn give_up(&mut self) {
+        self.snapshots.retain(|snapshot| snapshot.ended != 0);
+    }
+
+    /// Returns the complete snapshots, oldest first.
+    pub(super) fn whole(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.snapshots.iter().filter(|snapshot| snapshot.ended != 0)
+    }
+}
+
+/// The earliest and the latest commit time of a frame's changes; both are 0 if no time is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub(super) struct Span {
+    pub(super) earliest: Micros,
+    pub(super) latest: Micros,
+}
+
+impl Span {
+    fn include(&mut self, at: Micros) {
+        if at != 0 {
+            self.earliest = if self.earliest == 0 { at } else { self.earliest.min(at) };
+            self.latest = if self.latest == 0 { at } else { self.latest.max(at) };
+        }
+    }
+}
+
+/// The tables that a segment has defined so far. The number of a table is its index.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tables(Vec<Arc<Table>>);
+
+impl Tables {
+    pub(super) fn all(&self) -> &[Arc<Table>] {
+        &self.0
+    }
+
+    /// Returns the number of `table` in this segment, and whether this call had to add the table.
+    fn number(&mut self, table: &Arc<Table>) -> (u32, bool) {
+        let known = self.0.iter().rposition(|known| Arc::ptr_eq(known, table));
+        match known.or_else(|| self.0.iter().rposition(|known| known == table)) {
+            Some(number) => (number as u32, false),
+            None => {
+                self.0.push(Arc::clone(table));
+                ((self.0.len() - 1) as u32, true)
+            }
+        }
+    }
+
+    /// Adds the table of a `definition`. A rewound reader may see a definition twice; both must be equal.
+    fn define(&mut self, definition: &Definition<'_>) -> Result<()> {
+        let number = definition.number as usize;
+        match self.0.get(number) {
+            Some(known) if known.name == definition.name && known.shape == definition.shape => Ok(()),
+            None if number == self.0.len() && number < TABLES_MAX => {
+                self.0.push(Arc::new(Table { name: definition.name.to_owned(), shape: definition.shape.to_owned() }));
+                Ok(())
+            }
+            _ => Err(Error::corrupt("a table is defined twice or in the wrong order")),
+        }
+    }
+}
+
+/// Appends `piece`, a part of `batch`, to `out`: as a page if `snapshot` is set, otherwise as a run. Includes a
+/// definition of each table that is new to the segment. Widens `span` to cover the piece's commit times.
+///
+/// # Errors
+/// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
+pub(super) fn encode_run(
+    out: &mut Vec<u8>,
+    tables: &mut Tables,
+    span: &mut Span,
+    snapshot: Option<u64>,
+    batch: &Batch,
+    piece: &Piece,
+) -> Result<()> {
+    match snapshot {
+        None => put(out, kind::RUN),
+        Some(snapshot) => put(out, (kind::PAGE, snapshot)),
+    }
+    let mut fresh = Vec::new();
+    let mut numbers = Vec::with_capacity(batch.tables().len());
+    for table in batch.tables() {
+        let (number, is_new) = tables.number(table);
+        if is_new {
+            fresh.push((number, table));
+        }
+        numbers.push((table, number));
+    }
+    let marks = &batch.marks()[piece.marks.clone()];
+    put(
+        out,
+        RunHead {
+            partition: batch.partition.as_str(),
+            steps: steps_number(batch.steps),
+            base: StoredPosition::of(&piece.base),
+            tables: fresh.len() as u32,
+            marks: marks.len() as u32,
+            rows: piece.rows.len() as u32,
+        },
+    );
+    for (number, table) in fresh {
+        put(out, Definition { number, name: &table.name, shape: &table.shape });
+    }
+    for mark in marks {
+        let changes = (mark.changes - piece.rows.start) as u32;
+        put(out, StoredMark { changes, upto: StoredPosition::of(&mark.upto) });
+    }
+    let mut last = 0;
+    for index in piece.rows.clone() {
+        let row = batch.row(index);
+        if !Arc::ptr_eq(numbers[last].0, row.table) {
+            let found = numbers.iter().position(|(table, _)| Arc::ptr_eq(table, row.table));
+            last = found.expect("a batch must list the tables of all its rows");
+        }
+        span.include(row.at);
+        let mut stored = StoredRow {
+            op: op_number(row.op),
+            fresh: row.fresh,
+            table: numbers[last].1,
+            at: row.at,
+            key: row.key,
+            body: row.body,
+            extra: row.from,
+        };
+        if batch.steps != Steps::Cursor {
+            put(out, stored);
+            continue;
+        }
+        if row.op != Op::Put || row.fresh || row.from.is_some() || row.at != 0 {
+            return Err(Error::bug("cannot write to the journal: a scan by cursor returned a change instead of a row"));
+        }
+        let cursor = batch.position(index);
+        stored.extra = cursor.boundary();
+        put(out, stored);
+    }
+    Ok(())
+}
+
+fn steps_number(steps: Steps) -> u8 {
+    match steps {
+        Steps::Ordinal => 0,
+        Steps::Key => 1,
+        Steps::Cursor => 2,
+    }
+}
+
+fn op_number(op: Op) -> u8 {
+    match op {
+        Op::Put => 0,
+        Op::Patch => 1,
+        Op::Delete => 2,
+        Op::Clear => 3,
+    }
+}
+
+/// Appends the first record of a segment, which holds the state of the journal.
+pub(super) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
+    put(out, kind::STATE);
+    put_checkpoint(out, &state.reached);
+    put(out, (state.latest, state.last_snapshot, state.snapshots.len() as u32));
+    for snapshot in &state.snapshots {
+        put(out, *snapshot);
+    }
+}
+
+pub(super) fn encode_note(out: &mut Vec<u8>, note: &Note) {
+    match note {
+        Note::Gap { at, why, lost } => {
+            put(out, (kind::GAP, *at, why.as_str()));
+            put_checkpoint(out, lost);
+        }
+        Note::Forgot(positions) => {
+            put(out, kind::FORGOT);
+            put_checkpoint(out, positions);
+        }
+        Note::Began { snapshot, at, head } => {
+            put(out, (kind::BEGAN, *snapshot, *at));
+            put_checkpoint(out, head);
+        }
+        Note::Ended { snapshot, at, whole, head } => {
+            put(out, (kind::ENDED, *snapshot, *at, *whole));
+            put_checkpoint(out, head);
+        }
+        Note::Released(positions) => {
+            put(out, kind::RELEASED);
+            put_checkpoint(out, positions);
+        }
+    }
+}
+
+/// A decoded record.
+pub(super) enum Record {
+    /// A run, or a page of a snapshot. [`Run::fill`] reads its changes piece by piece.
+    Run(Run),
+    /// The first record of a segment.
+    State(JournalState),
+    /// An event, such as a gap.
+    Note(Note),
+}
+
+/// Decodes the record at the offset `used` of `records`, and moves `used` past the record. For a run, moves `used` only
+/// past the marks, to the first change.
+///
+/// # Errors
+/// Corrupt, when there is no valid record at that offset, or tables are defined in the wrong order.
+pub(super) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> Result<Record> {
+    let mut bytes = &records[*used..];
+    let rest = &mut bytes;
+    let record = match take(rest)? {
+        kind::RUN => Record::Run(Run::decode(records, rest, tables, None)?),
+        kind::PAGE => {
+            let snapshot = take(rest)?;
+            Record::Run(Run::decode(records, rest, tables, Some(snapshot))?)
+        }
+        kind::STATE => {
+            let reached = take_checkpoint(rest)?;
+            let (latest, last_snapshot, count): (Micros, u64, u32) = take(rest)?;
+            let mut state = JournalState { reached, latest, last_snapshot, snapshots: Vec::new() };
+            for _ in 0..count {
+                state.snapshots.push(take(rest)?);
+            }
+            Record::State(state)
+        }
+        kind::GAP => {
+            let (at, why): (Micros, &str) = take(rest)?;
+            Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_checkpoint(rest)? })
+        }
+        kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
+        kind::BEGAN => {
+            let (snapshot, at) = take(rest)?;
+            Record::Note(Note::Began { snapshot, at, head: take_checkpoint(rest)? })
+        }
+        kind::ENDED => {
+            let (snapshot, at, whole) = take(rest)?;
+            Record::Note(Note::Ended { snapshot, at, whole, head: take_checkpoint(rest)? })
+        }
+        kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
+        _ => return Err(Error::corrupt("a record has an unknown type")),
+    };
+    *used = records.len() - bytes.len();
+    Ok(record)
+}
+
+/// A run or a page that is being read.
+#[derive(Debug)]
+pub(super) struct Run {
+    pub(super) partition: PartitionId,
+    /// The number of the snapshot, if this is one of its pages.
+    pub(super) snapshot: Option<u64>,
+    steps: Steps,
+    /// The position before the first unread change.
+    pub(super) base: Position,
+    /// The offset of the first unread mark in the records.
+    marks: usize,
+    /// How many marks are unread.
+    marks_left: u32,
+    /// How many rows were read.
+    row: u32,
+    /// How many rows the run or page holds.
+    rows: u32,
+}
+
+impl Run {
+    fn decode(records: &[u8], rest: &mut &[u8], tables: &mut Tables, snapshot: Option<u64>) -> Result<Self> {
+        let head: RunHead<'_> = take(rest)?;
+        let steps = match head.steps {
+            0 => Steps::Ordinal,
+            1 => Steps::Key,
+            2 => Steps::Cursor,
+            _ => return Err(Error::corrupt("a run has an unknown type of positions")),
+        };
+        let base = head.base.position()?;
+        if base == Position::End {
+            return Err(Error::corrupt("a run begins at the end of its partition"));
+        }
+        for _ in 0..head.tables {
+            tables.define(&take(rest)?)?;
+        }
+        let marks = records.len() - rest.len();
+        // Marks come before the rows, but a batch needs them between the rows. So [`Run::fill`] reads the marks again
+        // as it reads the rows.
+        for _ in 0..head.marks {
+            take::<StoredMark<'_>>(rest)?;
+        }
+        let partition = PartitionId::new(head.partition);
+        Ok(Self { partition, snapshot, steps, base, marks, marks_left: head.marks, row: 0, rows: head.rows })
+    }
+
+    /// Fills the empty `batch` with about `fill` bytes of unread changes, but with at least one change if any is left.
+    /// Moves `used` past these changes. Returns true at the end of the run.
+    ///
+    /// # Errors
+    /// Corrupt, when the records hold no valid changes there.
+    pub(super) fn fill(
+        &mut self,
+        records: &[u8],
+        used: &mut usize,
+        tables: &Tables,
+        batch: &mut Batch,
+        fill: usize,
+    ) -> Result<bool> {
+        batch.begin(&self.partition, self.base.clone(), self.steps);
+        let mut bytes = &records[*used..];
+        let mut mark = self.mark(records)?;
+        loop {
+            while let Some((_, upto, next)) = mark.take_if(|(changes, ..)| *changes == self.row) {
+                if upto < *batch.upto() {
+                    return Err(Error::corrupt("the marks of a run are not in order"));
+                }
+                batch.mark(upto);
+                (self.marks, self.marks_left) = (next, self.marks_left - 1);
+                mark = self.mark(records)?;
+            }
+            if self.row == self.rows || (batch.bytes() >= fill && !batch.is_empty()) {
+                break;
+            }
+            if *batch.upto() == Position::End {
+                return Err(Error::corrupt("a change comes after the end of its partition"));
+            }
+            fill_row(&take(&mut bytes)?, tables, batch)?;
+            self.row += 1;
+        }
+        *used = records.len() - bytes.len();
+        self.base = reached(batch);
+        match (self.row == self.rows, mark) {
+            (true, Some(_)) => Err(Error::corrupt("a mark is outside its run")),
+            (done, _) => Ok(done),
+        }
+    }
+
+    /// Returns the next unread mark and the offset of the mark after it. A mark has a number of changes and a position.
+    fn mark(&self, records: &[u8]) -> Result<Option<(u32, Position, usize)>> {
+        if self.marks_left == 0 {
+            return Ok(None);
+        }
+        let mut bytes = &records[self.marks..];
+        let stop: StoredMark<'_> = take(&mut bytes)?;
+        Ok(Some((stop.changes, stop.upto.position()?, records.len() - bytes.len())))
+    }
+}
+
+fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
+    let op = match stored.op {
+        0 => Op::Put,
+        1 => Op::Patch,
+        2 => Op::Delete,
+        3 => Op::Clear,
+        _ => return Err(Error::corrupt("a change has an unknown operation")),
+    };
+    let table = tables.0.get(stored.table as usize);
+    let table = batch.table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
+    if batch.steps != Steps::Cursor {
+        batch.push_moved(op, stored.fresh, table, stored.key, stored.body, stored.extra, stored.at);
+        return Ok(());
+    }
+    let cursor = stored.extra.filter(|_| op == Op::Put && !stored.fresh && stored.at == 0);
+    let cursor = cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
+    batch.push_scanned(table, stored.key, stored.body, cursor);
+    Ok(())
+}
+
+/// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
+/// the last change. Otherwise it is the position of the last mark.
+pub(super) fn reached(batch: &Batch) -> Position {
+    if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
+}

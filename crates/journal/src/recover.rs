@@ -1,0 +1,192 @@
+//! Prepares a journal for a new writer: finds out how far it reaches, and cuts off what a crash left.
+//!
+//! Invariants: recovery makes the end of the journal durable before any reader or writer relies on it. Recovery cuts
+//! off data that was never durable. It cuts off a damaged end only if the caller can get that data again. It reads only
+//! the newest segment that has frames, because every segment begins with the positions of all partitions. Readers
+//! report damage in older segments.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Checkpoint;
+
+use super::codec::Snapshot;
+use super::files::{Disk, failed};
+use super::format::{Salt, segment_name};
+use super::mark::Mark;
+use super::reader::{Fetched, Reader, TornTail};
+use super::records::JournalState;
+use super::segment::{head_of, remove_segment, segments, unreadable};
+use super::writer::{OnDamage, Options};
+
+/// The result of crash recovery, which runs when a writer opens a journal.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Recovered {
+    /// The sequence of the oldest frame that is left; `last` + 1 if there is none.
+    pub oldest: u64,
+    /// The sequence of the last frame; 0 if there is none.
+    pub last: u64,
+    /// The position that each partition has reached. If the source has released a later position, the journal has lost
+    /// its newest frames. Normally the mark file reveals such a loss too, but a power loss can destroy that file.
+    pub reached: Checkpoint,
+    /// The interrupted write that recovery has removed from the end. That data was never durable.
+    pub cut: Option<TornTail>,
+    /// Describes the damage that recovery has cut off, in one sentence. The removed frames had been durable.
+    pub damage: Option<String>,
+    /// The complete snapshots that the journal holds, oldest first.
+    pub snapshots: Vec<Snapshot>,
+}
+
+/// LIMIT: how many bytes of a segment's end are rewritten at a time, to make them durable.
+const PIECE: usize = 1 << 20;
+
+/// Prepares the journal on `disk` for a new writer. Returns what was found, the state of the journal, and the salt of
+/// the segment that holds the last frame.
+///
+/// # Errors
+/// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is full;
+/// Corrupt, when the newest segment is damaged and may not be cut.
+pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
+    remove_unnamed(&**disk)?;
+    let mut found = Recovered::default();
+    let mut last_cut = None;
+    loop {
+        refuse_other_lineage(&**disk, &options.lineage)?;
+        sync_end(&**disk)?;
+        match read_newest(disk, options, &mut found) {
+            Ok((state, salt)) => {
+                let oldest = segments(&**disk)?.first().copied();
+                found.oldest = oldest.filter(|first| *first <= found.last).unwrap_or(found.last + 1);
+                let whole = state.whole().filter(|snapshot| snapshot.began >= found.oldest);
+                found.snapshots = whole.copied().collect();
+                return Ok((found, state, salt));
+            }
+            // Cut only once at the same offset: if damage is still there, another cut will not remove it.
+            Err((error, end))
+                if error.fault() == Fault::Corrupt
+                    && options.on_damage == OnDamage::Cut
+                    && last_cut.replace(end) != Some(end) =>
+            {
+                found.damage.get_or_insert_with(|| error.to_string());
+                cut_damage(&**disk, end)?;
+            }
+            Err((error, _)) => return Err(error),
+        }
+    }
+}
+
+/// Where the undamaged part of a journal ends: the segment's first sequence, the offset in it, and the last frame.
+type SoundEnd = (u64, u64, u64);
+
+/// Reads the newest segment that holds frames, and cuts off a write that a crash left incomplete. Returns the state of
+/// the journal and the segment's salt.
+fn read_newest(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+    found: &mut Recovered,
+) -> Result<(JournalState, Salt), (Error, SoundEnd)> {
+    let nowhere = |error| (error, (1, 0, 0));
+    let all = segments(&**disk).map_err(nowhere)?;
+    // The newest segment may be empty. Then the previous one tells how far the journal reaches.
+    let candidates = all.iter().rev().copied().take(2);
+    for first in candidates.chain(all.is_empty().then_some(1)) {
+        let mut reader = Reader::at_segment(Arc::clone(disk), options.keys.clone(), first);
+        let end = reader.skip_until(u64::MAX, |_, _| false).map_err(|error| (error, reader.stopped_at()))?;
+        if let (Some(Fetched::Torn(cut)), None) = (end, &found.cut) {
+            cut_torn(&**disk, &cut).map_err(nowhere)?;
+            found.cut = Some(cut);
+        }
+        if reader.sequence() >= first {
+            (found.last, found.reached) = (reader.sequence(), reader.reached().clone());
+            let salt = reader.salt();
+            return Ok((reader.state, salt));
+        }
+    }
+    // There is no frame. If a segment was begun, the next frame gets the number in that segment's name.
+    found.last = all.last().map_or(0, |first| first - 1);
+    Ok((JournalState::default(), Salt::default()))
+}
+
+fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
+    for first in segments(disk)?.into_iter().rev() {
+        // Skip a head that cannot be read: reading the segment reports it.
+        let Ok(Some(head)) = head_of(disk, first) else { continue };
+        if head.lineage == lineage {
+            return Ok(());
+        }
+        let other = head.lineage;
+        return Err(Error::config(format!(
+            "cannot open the journal: the folder holds the journal of {other}, not of {lineage}; set another `name` \
+             or `state_dir`"
+        )));
+    }
+    Ok(())
+}
+
+/// Makes the end of the newest segment durable before any reader sees it: the previous writer may have stopped before
+/// its fsync. Older segments need no sync, because a writer gives a segment its name only when all earlier segments are
+/// durable.
+fn sync_end(disk: &dyn Disk) -> Result<()> {
+    let Some(newest) = segments(disk)?.pop() else { return Ok(()) };
+    let name = segment_name(newest);
+    let known = Mark::read(disk).filter(|mark| mark.segment == newest).map_or(0, |mark| mark.end);
+    let attempt = format!("rewrite the end of journal segment {name}, which may not have reached the disk");
+    rewrite_from(disk, &name, known).map_err(|error| failed(attempt, error))
+}
+
+/// Rewrites everything after the offset `at` in the file `name`, and syncs the file. A new fsync alone is not enough:
+/// after a failed fsync, the kernel may treat pages as clean that never reached the disk.
+fn rewrite_from(disk: &dyn Disk, name: &str, mut at: u64) -> std::io::Result<()> {
+    let mut file = disk.open(name)?;
+    if at >= file.length()? {
+        return Ok(());
+    }
+    let mut piece = vec![0; PIECE];
+    loop {
+        let read = file.read(at, &mut piece)?;
+        if read == 0 {
+            break;
+        }
+        file.write(at, &piece[..read])?;
+        at += read as u64;
+    }
+    file.sync()?;
+    disk.sync_names()
+}
+
+/// Removes the segment files that a crash left without their final names.
+fn remove_unnamed(disk: &dyn Disk) -> Result<()> {
+    let names = disk.names().map_err(|error| unreadable("folder", error))?;
+    for name in names.iter().filter(|name| name.ends_with(".segment.new")) {
+        disk.remove(name).map_err(|error| unreadable(name, error))?;
+    }
+    Ok(())
+}
+
+fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
+    // A segment without a complete head stays: the next segment has the same name and replaces it.
+    if cut.at > 0 {
+        let done = disk.open(&cut.segment).and_then(|mut file| file.cut(cut.at).and_then(|()| file.sync()));
+        done.map_err(|error| unreadable(&cut.segment, error))?;
+    }
+    Ok(())
+}
+
+/// Cuts off everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Removes the
+/// newest segment first, so that the remaining segments stay contiguous even after a crash.
+fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
+    for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment) {
+        remove_segment(disk, first)?;
+    }
+    if last >= segment {
+        cut_torn(disk, &TornTail { segment: segment_name(segment), at, bytes: 0 })?;
+    } else if segments(disk)?.contains(&segment) {
+        remove_segment(disk, segment)?;
+    }
+    // The mark file names frames that are gone now. Remove it last: if a crash interrupts the cut, the mark still shows
+    // that frames are missing.
+    if Mark::read(disk).is_some() {
+        Mark::remove(disk).map_err(|error| unreadable("mark", error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Tests recovery after a killed process or a failed disk. The journal first makes durable what it finds, and then
+//! continues.
+
+use driftless_core::error::Fault;
+use driftless_core::model::{Batch, Checkpoint};
+
+use super::faulty::Faulty;
+use super::format::{SegmentHead, segment_name};
+use super::mark::Mark;
+use super::tests::*;
+use super::*;
+
+#[test]
+fn writing_continues_after_an_empty_segment() {
+    let options = || Options { salt: Options::new("").salt, ..options(1 << 20, None) };
+    let faulty = Faulty::default();
+    let before = simple(&faulty, 2, options());
+    let name = segment_name(3);
+    let written = simple(&faulty, 1, options());
+    let whole = faulty.bytes(&name);
+    let (_, head) = SegmentHead::decode(&whole).unwrap();
+    for length in head..whole.len() {
+        let killed = faulty.copy();
+        killed.put(&name, whole[..length].to_vec());
+        Mark::remove(&killed).unwrap();
+        assert_eq!(simple(&killed, 1, options()), written, "cut to {length} bytes");
+        let (read, end) = all(&killed);
+        assert_eq!((read, end.unwrap()), ([&before[..], &written].concat(), Fetched::End), "cut to {length} bytes");
+        assert_eq!(verify(&killed, u64::MAX).damage, Vec::<String>::new());
+    }
+}
+
+#[test]
+fn unsynced_data_is_synced_before_it_counts_as_durable() {
+    for (marked, first) in [(true, false), (false, false), (true, true)] {
+        let faulty = Faulty::default();
+        let writer = open(&faulty, options(1 << 20, None));
+        writer.append(&one(0), 0).unwrap();
+        writer.commit().unwrap();
+        if first {
+            // This frame is the first of its segment.
+            writer.use_keys(keys(None)).unwrap();
+            writer.append(&one(1), 0).unwrap();
+            faulty.fail_after(1);
+        } else {
+            writer.append(&one(1), 0).unwrap();
+            faulty.fail(true);
+        }
+        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        drop(writer);
+        if !marked {
+            Mark::remove(&faulty).unwrap();
+        }
+        faulty.fail(true);
+        let refused = Writer::open(disk(&faulty), options(1 << 20, None)).err().unwrap();
+        assert_eq!(refused.fault(), Fault::Config, "{refused}");
+        faulty.fail(false);
+        let (writer, found) = Writer::open(disk(&faulty), options(1 << 20, None)).unwrap();
+        assert_eq!((writer.durable(), found.last), (2, 2));
+        faulty.power_loss(|_| 0);
+        assert_eq!(all(&faulty).0, [seen(&one(0)), seen(&one(1))], "marked: {marked}, first: {first}");
+    }
+}
+
+#[test]
+fn cleanly_closed_journal_opens_without_a_sync() {
+    let faulty = Faulty::default();
+    simple(&faulty, 3, options(1 << 20, None));
+    let syncs = faulty.syncs();
+    assert_eq!(open(&faulty, options(1 << 20, None)).durable(), 3);
+    assert_eq!(faulty.syncs(), syncs);
+}
+
+#[test]
+fn new_reader_returns_only_durable_data() {
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(1 << 20, None));
+    writer.append(&one(0), 0).unwrap();
+    writer.commit().unwrap();
+    writer.append(&one(1), 0).unwrap();
+    faulty.fail(true);
+    writer.commit().unwrap_err();
+    let from: Checkpoint = [(partition(), place(1))].into_iter().collect();
+    let by_checkpoint = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
+    let by_position = Reader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
+    for mut reader in [by_checkpoint, by_position] {
+        let mut batch = Batch::unpooled();
+        assert_eq!(reader.next(&mut batch, usize::MAX, writer.durable()).unwrap(), Fetched::End);
+        assert_eq!(reader.needs(), 2);
+        assert_eq!(
+            reader.next(&mut batch, usize::MAX, 2).unwrap(),
+            Fetched::Run,
+            "the reader returns the frame once it is durable"
+        );
+        assert_eq!(seen(&batch), seen(&one(1)));
+    }
+}

@@ -1,0 +1,157 @@
+//! Decides where a capture begins.
+//!
+//! A capture reads the source into the journal. It begins where the journal ends, if the source still has the later
+//! changes. Otherwise the journal records a gap, and the start depends on the [`Requester`]. If a stream has requested
+//! the capture, the start is that stream's checkpoint, or a new pin. If no stream has, the capture begins as early as
+//! the source allows, because destinations that connect later may need all changes.
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Steps};
+use driftless_core::source::{Fut, Tail};
+
+use super::hub::copy_of;
+use super::{Relay, Running, blocking};
+use crate::Writer;
+
+/// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
+#[derive(Clone, Copy)]
+pub(super) enum Requester<'a> {
+    /// A destination that reads the journal now: the name of its stream, and its checkpoint. The capture then starts
+    /// even if the source is unreachable, so that this destination still gets the changes in the journal.
+    Follower(&'a str, &'a Checkpoint),
+    /// A destination that does not read the journal now: the name of its stream, and its checkpoint. The journal stores
+    /// changes for it.
+    Absent(&'a str, &'a Checkpoint),
+    /// A stream that asks for a pin. `again` is set if the stream was pinned before.
+    Pin { again: bool },
+    /// The journal itself: the capture runs without a destination.
+    Journal,
+}
+
+impl Relay {
+    /// Returns whether the last capture ended because the source no longer had the next changes. Some sources report
+    /// such a gap only on a read, not when their stream is opened.
+    fn was_lost(&self) -> bool {
+        let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
+        ended.is_some_and(|error| error.fault() == Fault::PositionLost)
+    }
+
+    /// Starts a capture for `requester` where the journal ends. If that is impossible, records a gap first.
+    pub(super) async fn start_capture(&self, requester: Requester<'_>) -> Result<Running> {
+        let (writer, mut snapshot) = self.open().await?;
+        let reached = writer.reached();
+        let sink = match requester {
+            Requester::Follower(name, from) | Requester::Absent(name, from) => Some((name, from)),
+            Requester::Pin { .. } | Requester::Journal => None,
+        };
+        if let Some(sink) = sink {
+            // Fail if the source's history was replaced since this checkpoint, because the code below relies on it.
+            self.check_history(sink).await?;
+        }
+        // Whether the journal ends before the destination's checkpoint. Then only the journal has lost data: the
+        // source's history was not replaced, and checkpoints stay valid.
+        let is_short = !reached.is_empty() && sink.is_some_and(|(_, from)| ends_before(&reached, from));
+        let mut gap = None;
+        if !reached.is_empty() {
+            let joined = match is_short {
+                false if matches!(requester, Requester::Pin { .. }) && self.was_lost() => {
+                    Err(Error::position_lost("the source no longer has the changes after the journal's end"))
+                }
+                false => self.follow(&reached).await,
+                true => Err(Error::position_lost("the journal ends before the position of a destination")),
+            };
+            match joined {
+                Ok(tail) => return self.begin(writer, snapshot, tail),
+                Err(error) if error.fault() == Fault::PositionLost => gap = Some(error.to_string()),
+                // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
+                Err(error) if error.fault().is_recoverable() && matches!(requester, Requester::Follower(..)) => {
+                    return self.begin(writer, snapshot, Box::new(FailedTail(error)));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // Open the new stream before the gap is written. If that fails, the other destinations can still read the
+        // journal.
+        let (from, tail) = match requester {
+            Requester::Follower(_, from) | Requester::Absent(_, from) => (from.clone(), self.follow(from).await?),
+            Requester::Pin { again } => self.follow_pin(again || gap.is_some()).await?,
+            Requester::Journal => match self.follow_kept().await? {
+                Some(kept) => kept,
+                None => self.follow_pin(gap.is_some()).await?,
+            },
+        };
+        if let Some(why) = gap {
+            tracing::error!(why, "recording a gap in the journal: cannot continue where the journal ended");
+            if !is_short {
+                self.invalidate_readers(sink).await?;
+            }
+            let partitions: Vec<PartitionId> = reached.iter().map(|(partition, _)| partition.clone()).collect();
+            writer.gap(&partitions, &why, (self.settings.now)())?;
+            // A snapshot from before the gap cannot restore anything after it.
+            snapshot = None;
+        }
+        self.write_positions(&writer, from).await?;
+        self.begin(writer, snapshot, tail)
+    }
+
+    async fn follow_pin(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
+        let pin = self.source_pin(again).await?;
+        let tail = self.follow(&pin).await?;
+        Ok((pin, tail))
+    }
+
+    /// Opens the source's stream at the oldest position that the source has kept for driftless. Returns `None` if there
+    /// is no such position, or if the source cannot continue from it.
+    async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn Tail>)>> {
+        let Some(kept) = self.source.kept().await? else { return Ok(None) };
+        match self.follow(&kept).await {
+            Err(error) if error.fault() == Fault::PositionLost => Ok(None),
+            tail => tail.map(|tail| Some((kept, tail))),
+        }
+    }
+
+    /// Writes the position of each partition in `from` into the journal. So a reader knows these positions even before
+    /// the first change.
+    async fn write_positions(&self, writer: &Writer, from: Checkpoint) -> Result<()> {
+        let (writer, now) = (writer.clone(), (self.settings.now)());
+        blocking("begin the journal", move || {
+            for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
+                let mut batch = Batch::unpooled();
+                batch.begin(partition, position.clone(), Steps::Ordinal);
+                batch.mark(position.clone());
+                writer.append(&batch, now)?;
+            }
+            writer.commit().map(drop)
+        })
+        .await
+    }
+
+    /// Pins the underlying source, not the journal. Set `again` if the source was pinned before.
+    pub(super) async fn source_pin(&self, again: bool) -> Result<Checkpoint> {
+        if again { self.source.repin().await } else { self.source.pin().await }
+    }
+}
+
+/// The tail of a source that does not answer: fails at once, with the reason.
+struct FailedTail(Error);
+
+impl Tail for FailedTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async { Err(copy_of(&self.0)) })
+    }
+
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// Returns whether a destination's checkpoint, `sink`, is ahead of the journal's end, `reached`. That happens only if
+/// the journal has lost its newest frames. Compares only the partitions that both checkpoints list, because either may
+/// have forgotten ended partitions. If they share no partition, the destination counts as ahead unless `reached` covers
+/// `sink`.
+fn ends_before(reached: &Checkpoint, sink: &Checkpoint) -> bool {
+    match reached.iter().any(|(partition, _)| sink.names(partition)) {
+        true => reached.iter().any(|(partition, at)| sink.get(partition) > at),
+        false => !reached.covers(sink),
+    }
+}

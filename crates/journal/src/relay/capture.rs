@@ -1,0 +1,88 @@
+//! The capture is the only reader of a source. It passes the source's batches to the ring (the newest batches in
+//! memory) and to the appender (which writes the journal), and tells the source what it may forget.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, PartitionId};
+use driftless_core::source::{Fut, Source, Tail};
+
+use super::appender::Request;
+use super::hub::Hub;
+
+/// LIMIT: how often the capture requests the source's head, as a multiple of `Periods::tick`. It asks only while the
+/// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
+const HEAD_EVERY: u32 = 10;
+
+/// Reads the source until the source or the appender fails, or the capture is stopped. After a failure, every follower
+/// gets the error.
+pub(super) async fn run(
+    source: Arc<dyn Source>,
+    tail: Box<dyn Tail>,
+    hub: Arc<Hub>,
+    requests: Sender<Request>,
+    tick: Duration,
+) {
+    if let Err(error) = follow(&*source, tail, &hub, &requests, tick).await {
+        hub.fail(&error);
+    }
+}
+
+/// A running request for the source's head, with the partitions that had ended before the request.
+type HeadRequest<'s> = (Vec<PartitionId>, Fut<'s, Checkpoint>);
+
+async fn await_head(head_request: &mut Option<HeadRequest<'_>>) -> Result<Checkpoint> {
+    match head_request {
+        Some((_, head)) => head.await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn follow(
+    source: &dyn Source,
+    mut tail: Box<dyn Tail>,
+    hub: &Hub,
+    requests: &Sender<Request>,
+    tick: Duration,
+) -> Result<()> {
+    let mut releases = hub.releases();
+    let mut look = tokio::time::interval(tick);
+    releases.mark_changed();
+    let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
+    loop {
+        tokio::select! {
+            biased;
+            changed = releases.changed() => {
+                changed.map_err(|_| Error::bug("cannot capture the source: the shared state was dropped"))?;
+                let upto = releases.borrow_and_update().clone();
+                tail.release(&upto).await?;
+            }
+            _ = look.tick() => {
+                hub.set_near_limit(source.is_near_limit());
+                if hub.has_ended() {
+                    return Ok(());
+                }
+                looks += 1;
+                if head_request.is_none() && looks.is_multiple_of(HEAD_EVERY) {
+                    let ended = hub.listed_ends();
+                    head_request = (!ended.is_empty()).then(|| (ended, source.head()));
+                }
+            }
+            head = await_head(&mut head_request) => {
+                // Ignore an error: if the source does not answer, its tail reports that.
+                if let (Some((ended, _)), Ok(head)) = (head_request.take(), head) {
+                    hub.note_unlisted(&head, ended);
+                }
+            }
+            batch = tail.next() => {
+                let batch = Arc::new(batch?);
+                let number = hub.push(Arc::clone(&batch));
+                let gone = |_| Error::transient("cannot capture the source: the journal's writer has stopped");
+                // This never blocks. The number of batches in the pool limits what the channel holds.
+                requests.send(Request::Batch(number, batch)).map_err(gone)?;
+            }
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! A follower is the tail of one destination. It reads the source's changes from memory while the destination keeps up,
+//! and from the journal while the destination is behind.
+//!
+//! Invariant: batches come in the order in which they were captured, each exactly once, from memory or from the
+//! journal. The *ring* holds the newest batches in memory, by number. The follower stops reading the journal only where
+//! it knows the number of the next batch. So the switch to memory skips nothing and repeats nothing.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Tail};
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+
+use super::hub::Hub;
+use super::ring::Slot;
+use super::{Relay, blocking};
+use crate::reader::ResumePoint;
+use crate::{Alias, Disk, Fetched, Keys, Reader, aliases, records};
+
+/// Where the next batch comes from.
+enum ReadFrom {
+    /// From the ring, where the batch has this number.
+    Memory(u64),
+    /// From the journal.
+    Disk(Box<CatchUp>),
+    /// No batch can be read now: a read of the journal is in progress, or an error has occurred.
+    Nowhere,
+}
+
+/// The state of a follower that is behind. The follower reads the journal up to the frame number `through`. After that,
+/// it reads the ring, starting at the batch number `then`.
+struct CatchUp {
+    reader: Reader,
+    through: u64,
+    then: u64,
+}
+
+/// A running read of one batch from the journal.
+type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Fetched>)>;
+
+/// A running search of the journal for the first change that the follower has not returned yet.
+type Opening = JoinHandle<Result<Box<CatchUp>>>;
+
+/// The tail of one destination. All followers of a relay share one capture, so the source is read only once.
+pub(super) struct Follower {
+    hub: Arc<Hub>,
+    news: watch::Receiver<u64>,
+    name: String,
+    pool: Pool,
+    disk: Arc<dyn Disk>,
+    keys: Keys,
+    read_from: ReadFrom,
+    reading: Option<Reading>,
+    /// The running search for the next change in the journal. If the caller drops the future of `next`, the next call
+    /// waits for the same search. If each call started over, the search might never finish.
+    opening: Option<Opening>,
+    /// The checkpoint up to which this follower has returned changes. It starts at the destination's checkpoint.
+    delivered: Checkpoint,
+    /// Translates positions of the journal into equivalent positions of the destination. The two can differ if the
+    /// destination once read the source directly; see [`Alias`].
+    aliases: Vec<Alias>,
+    /// Where the follower last stopped reading the journal. If the follower falls behind again, the search starts here.
+    resume_point: Option<ResumePoint>,
+}
+
+impl Follower {
+    /// Creates a follower for the destination `name`, which has everything up to `from`.
+    ///
+    /// # Errors
+    /// PositionLost, when the journal does not reach back to `from`, or ends before it.
+    pub(super) async fn new(relay: &Relay, hub: &Arc<Hub>, name: &str, pool: &Pool, from: &Checkpoint) -> Result<Self> {
+        let mut follower = Self {
+            hub: Arc::clone(hub),
+            news: hub.news(),
+            name: name.to_owned(),
+            pool: pool.clone(),
+            disk: relay.disk()?,
+            keys: relay.settings.keys.clone(),
+            read_from: ReadFrom::Nowhere,
+            reading: None,
+            opening: None,
+            delivered: from.clone(),
+            aliases: Vec::new(),
+            resume_point: None,
+        };
+        let (disk, keys, start) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
+        let through = hub.durable().1;
+        let found = blocking("find a position in the journal", move || aliases(&disk, &keys, &start, through)).await;
+        follower.aliases = found.map_err(damage_as_gap)?;
+        let catch_up = opened(follower.start_seek().await)?;
+        // Tell the hub before registering. Otherwise the appender could overwrite the registration with an earlier
+        // position of this destination.
+        hub.set_checkpoint(name, from);
+        relay.register((name, from), Some(catch_up.reader.needs())).await?;
+        follower.read_from = ReadFrom::Disk(catch_up);
+        Ok(follower)
+    }
+
+    async fn advance(&mut self) -> Result<Batch> {
+        loop {
+            if let Some(batch) = self.read().await? {
+                return Ok(batch);
+            }
+            if let Some(opening) = self.opening.as_mut() {
+                let ended = opening.await;
+                self.opening = None;
+                self.read_from = ReadFrom::Disk(opened(ended)?);
+            }
+            match self.read_from {
+                ReadFrom::Memory(number) => {
+                    if let Some(batch) = self.read_ring(number).await? {
+                        return Ok(batch);
+                    }
+                }
+                ReadFrom::Disk(_) => {
+                    // If this call is dropped while it waits for an empty batch, the follower keeps its position.
+                    let batch = self.pool.take().await;
+                    self.start_read(batch);
+                }
+                ReadFrom::Nowhere => return Err(Error::bug("cannot read the journal: an earlier read failed")),
+            }
+        }
+    }
+
+    /// Returns the batch `number` if the ring has it. Otherwise waits for a new batch or starts to search the journal,
+    /// and returns `None`: the caller must try again.
+    async fn read_ring(&mut self, number: u64) -> Result<Option<Batch>> {
+        self.news.mark_unchanged();
+        match self.hub.get(number)? {
+            Slot::Here(batch) => {
+                let mut own = self.pool.take().await;
+                own.copy_from(&batch);
+                self.read_from = ReadFrom::Memory(number + 1);
+                self.track(&mut own)?;
+                Ok(Some(own))
+            }
+            Slot::Gone => {
+                self.opening = Some(self.start_seek());
+                Ok(None)
+            }
+            Slot::Coming => {
+                let gone = |_| Error::bug("cannot read the journal: its shared state was dropped");
+                self.news.changed().await.map_err(gone)?;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
+    /// other task.
+    fn start_read(&mut self, mut batch: Batch) {
+        let ReadFrom::Disk(mut catch_up) = std::mem::replace(&mut self.read_from, ReadFrom::Nowhere) else { return };
+        let fill = self.pool.batch_bytes();
+        self.reading = Some(tokio::task::spawn_blocking(move || {
+            let fetched = catch_up.reader.next(&mut batch, fill, catch_up.through);
+            (catch_up, batch, fetched)
+        }));
+    }
+
+    /// Waits until the current read of the journal ends, and returns the batch. Returns `None` if no read was started,
+    /// or if the read found no changes.
+    async fn read(&mut self) -> Result<Option<Batch>> {
+        let Some(reading) = self.reading.as_mut() else { return Ok(None) };
+        let ended = reading.await;
+        self.reading = None;
+        let (catch_up, mut batch, fetched) =
+            ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
+        // Retention may have removed a frame that this destination does not need. So search again. If the destination
+        // needs the frame, the search fails.
+        if fetched.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
+            self.resume_point = None;
+            self.opening = Some(self.start_seek());
+            return Ok(None);
+        }
+        match fetched.map_err(damage_as_gap)? {
+            Fetched::Run => {
+                self.hub.note_progress(catch_up.reader.reached(), catch_up.reader.needs());
+                self.read_from = ReadFrom::Disk(catch_up);
+                self.track(&mut batch)?;
+                Ok(Some(batch))
+            }
+            // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
+            // the next batch.
+            Fetched::Page(_) | Fetched::Note(_) => {
+                self.read_from = ReadFrom::Disk(catch_up);
+                Ok(None)
+            }
+            Fetched::End => {
+                let (last, through) = self.hub.durable();
+                self.read_from = if through > catch_up.through {
+                    ReadFrom::Disk(Box::new(CatchUp { through, then: last + 1, ..*catch_up }))
+                } else {
+                    self.resume_point = catch_up.reader.resume_point().or(self.resume_point.take());
+                    ReadFrom::Memory(catch_up.then)
+                };
+                Ok(None)
+            }
+            Fetched::Torn(cut) => Err(damage_as_gap(cut.into_error())),
+        }
+    }
+
+    /// Fails if changes are missing before `batch`. Remembers where the batch ends.
+    fn track(&mut self, batch: &mut Batch) -> Result<()> {
+        for (partition, old, new) in &self.aliases {
+            if *partition == batch.partition {
+                batch.recount(old, new);
+            }
+        }
+        let (partition, delivered) = (&batch.partition, self.delivered.get(&batch.partition));
+        if batch.base() > delivered {
+            self.read_from = ReadFrom::Nowhere;
+            let base = batch.base();
+            return Err(Error::position_lost(format!(
+                "cannot read the journal from {partition} {delivered}: the changes before {base} are missing"
+            )));
+        }
+        self.delivered.advance(partition, &records::reached(batch));
+        Ok(())
+    }
+
+    /// Starts to search the journal for the first change that was not returned yet.
+    fn start_seek(&self) -> Opening {
+        let (last, through) = self.hub.durable();
+        let (disk, keys, delivered) = (Arc::clone(&self.disk), self.keys.clone(), self.delivered.clone());
+        let resume_point = self.resume_point.clone();
+        tokio::task::spawn_blocking(move || {
+            let reader = Reader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
+            Ok(Box::new(CatchUp { reader, through, then: last + 1 }))
+        })
+    }
+}
+
+fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>> {
+    ended.map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?.map_err(damage_as_gap)
+}
+
+/// Turns damage in the journal into a lost position, as if the source had forgotten the changes. The pipeline then
+/// reports a gap and resyncs.
+fn damage_as_gap(error: Error) -> Error {
+    if error.fault() != Fault::Corrupt {
+        return error;
+    }
+    tracing::error!(
+        %error,
+        "the journal is damaged: driftless does not apply the damaged part, and resyncs the destination"
+    );
+    Error::position_lost(error.to_string())
+}
+
+impl Tail for Follower {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(self.advance())
+    }
+
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+        self.hub.set_checkpoint(&self.name, upto);
+        if self.delivered.len() > upto.len() {
+            self.hub.prune(&mut self.delivered, upto);
+        }
+        Box::pin(async { Ok(()) })
+    }
+}

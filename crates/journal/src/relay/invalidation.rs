@@ -1,0 +1,96 @@
+//! Invalidates the journal's registered readers when the source's history was replaced.
+//!
+//! A source can lose the end of its log in a failover, or when it is restored from a backup. The source then reuses the
+//! lost positions for new changes. A destination's old checkpoint would soon seem valid again, although the destination
+//! lacks those new changes. So when the relay detects the loss, it invalidates all registered readers before it records
+//! the gap. Each reader's file stores the `invalidated` flag, so the flag survives a restart.
+//!
+//! Invariant: after the gap, an invalidated reader may resume only at a checkpoint in [`ValidStarts`].
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Checkpoint;
+
+use super::{Relay, blocking, lock};
+use crate::Cursor;
+
+/// A destination: the name of its stream, and its checkpoint.
+pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
+
+/// The checkpoint at which each stream may resume after the last gap. Each is known to be in the source's current
+/// history: either the relay has returned it as a pin, or the source has accepted it as the start of a tail.
+#[derive(Clone, Default)]
+pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
+
+impl ValidStarts {
+    /// Allows the stream `name` to resume at `start`.
+    pub(super) fn allow(&self, name: &str, start: &Checkpoint) {
+        lock(&self.0).insert(name.to_owned(), start.tail());
+    }
+
+    /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
+    fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
+        let Some(reader) = reader.filter(|reader| reader.invalidated) else { return Ok(()) };
+        if lock(&self.0).get(&reader.name).is_some_and(|start| *start == from.tail()) {
+            return Ok(());
+        }
+        Err(Error::position_lost(format!(
+            "cannot read the journal from {from}: reader {} reached that position before a gap in the journal, so the \
+             position may no longer be valid",
+            reader.name
+        )))
+    }
+}
+
+impl Relay {
+    /// Invalidates all registered readers, because the source's history was replaced. Leaves out `except`, a
+    /// destination whose checkpoint is also in the new history.
+    pub(super) async fn invalidate_readers(&self, except: Option<Destination<'_>>) -> Result<()> {
+        lock(&self.valid_starts.0).clear();
+        if let Some((name, from)) = except {
+            self.valid_starts.allow(name, from);
+        }
+        let (disk, cursor_lock, except) =
+            (self.disk()?, Arc::clone(&self.cursor_lock), except.map(|(name, _)| name.to_owned()));
+        blocking("mark the journal's readers after a gap", move || {
+            let _alone = lock(&cursor_lock);
+            let mut readers = Cursor::all(&*disk)?;
+            readers.retain(|reader| Some(&reader.name) != except.as_ref());
+            readers.into_iter().try_for_each(|reader| Cursor { invalidated: true, ..reader }.write(&*disk))
+        })
+        .await
+    }
+
+    /// Checks that a destination's checkpoint belongs to the source's current history.
+    ///
+    /// # Errors
+    /// PositionLost, when the checkpoint may belong to a history that was replaced.
+    pub(super) async fn check_history(&self, (name, from): Destination<'_>) -> Result<()> {
+        let (valid_starts, disk, name, from) = (self.valid_starts.clone(), self.disk()?, name.to_owned(), from.clone());
+        let check = move || valid_starts.check(Cursor::of(&*disk, &name)?.as_ref(), &from);
+        blocking("find a reader of the journal", check).await
+    }
+
+    /// Registers a destination, so that the journal keeps the frame `needs` and all later ones for it. If `needs` is
+    /// `None`, the journal keeps all frames, unless the destination already has a valid registration. That registration
+    /// then stays unchanged.
+    ///
+    /// # Errors
+    /// PositionLost, when the source's history was replaced during this call.
+    pub(super) async fn register(&self, (name, from): Destination<'_>, needs: Option<u64>) -> Result<()> {
+        let (disk, cursor_lock, name) = (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
+        let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
+        blocking("register with the journal", move || {
+            let _alone = lock(&cursor_lock);
+            let reader = Cursor::of(&*disk, &name)?;
+            valid_starts.check(reader.as_ref(), &from)?;
+            if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated) {
+                return Ok(());
+            }
+            Cursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
+        })
+        .await
+    }
+}

@@ -1,0 +1,444 @@
+//! Reads a source once for any number of destinations, through a journal.
+//!
+//! ```text
+//!                       ┌─▶ ring ─▶ follower ─▶ the tail of a pipeline that keeps up
+//! source's tail ─▶ capture
+//!                       └─▶ appender ─▶ journal ─▶ follower ─▶ … of one that is behind
+//! source's store ─▶ snapshot ──┘
+//! ```
+//!
+//! The *capture* reads the source. The *appender* writes the journal. The *ring* holds the newest batches in memory.
+//! Each destination has a *follower*, which reads the ring while it keeps up, and the journal while it is behind. The
+//! *hub* is the state that they share.
+//!
+//! The [`Source`] that [`Relay::source`] returns has the same positions as the original one. So a stream can continue
+//! from the original source if the journal is lost.
+//!
+//! Invariants: the source discards only the history that [`releases`] allows. A capture continues exactly where the
+//! journal ends, or the journal records a gap there. A destination that is behind does not slow the others, because it
+//! holds none of their batches.
+//!
+//! If a capture fails, every follower fails with the same fault, and its pipeline decides whether to retry. The next
+//! tail that a pipeline opens starts another capture. If no pipeline opens a tail, `restart` starts the capture. After
+//! the disk has failed, no capture starts any more.
+
+mod appender;
+mod begin;
+mod capture;
+mod flusher;
+mod follower;
+#[cfg(test)]
+mod forget_tests;
+mod frame_index;
+mod hub;
+mod invalidation;
+mod overflow;
+#[cfg(test)]
+mod overflow_tests;
+mod releases;
+mod restart;
+mod ring;
+#[cfg(test)]
+mod room_tests;
+mod snapshot;
+#[cfg(test)]
+mod snapshot_tests;
+#[cfg(test)]
+mod tests;
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+
+use crossbeam_channel::{Receiver, Sender};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, Micros};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::timing::Periods;
+use tokio::sync::{Mutex, Notify};
+use tokio::task::JoinHandle;
+
+use self::appender::{Appender, Request, Round};
+use self::begin::Requester;
+use self::flusher::Flusher;
+use self::follower::Follower;
+use self::hub::Hub;
+use self::invalidation::ValidStarts;
+pub use self::overflow::Overflow;
+pub use self::releases::Ack;
+use self::releases::Releases;
+pub use self::snapshot::Snapshots;
+use self::snapshot::Snapshotter;
+use super::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
+
+/// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
+pub struct RelaySettings {
+    /// The name of the journal in metrics.
+    pub name: String,
+    /// The names of the streams that follow the journal. With `ack: sink`, the relay waits for a checkpoint from each
+    /// of these streams before it lets the source discard history.
+    pub names: Vec<String>,
+    /// Whether the source may discard a change once the journal has it, or only once every destination has it.
+    pub ack: Ack,
+    /// How many bytes captured changes may take in memory.
+    pub memory: usize,
+    /// Opens the journal's folder. The relay calls this function when it first needs the folder.
+    pub disk: Box<dyn Fn() -> Result<Arc<dyn Disk>> + Send + Sync>,
+    /// Returns the settings with which the journal is written.
+    pub options: Box<dyn Fn() -> Options + Send + Sync>,
+    /// The keys to read the journal with.
+    pub keys: Keys,
+    /// How much of the journal is kept.
+    pub retention: Retention,
+    /// Settings of the snapshots; `None` for no snapshots.
+    pub snapshots: Option<Snapshots>,
+    /// Returns the time, in microseconds since 1970.
+    pub now: fn() -> Micros,
+    /// How often the relay tidies the journal, checks the source and retries.
+    pub periods: Periods,
+}
+
+/// One source, its journal, and the streams that follow the journal.
+pub struct Relay {
+    source: Arc<dyn Source>,
+    settings: RelaySettings,
+    running: Mutex<Option<Running>>,
+    /// Notified by [`Relay::stop`]. A restart holds the lock of `running` while it waits for the source.
+    stopping: Notify,
+    disk: OnceLock<Arc<dyn Disk>>,
+    /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
+    hub: std::sync::Mutex<Option<Arc<Hub>>>,
+    /// Locked while the file of a registered reader is replaced. Two callers at once would overwrite each other's
+    /// temporary file.
+    cursor_lock: Arc<std::sync::Mutex<()>>,
+    valid_starts: ValidStarts,
+    /// The error message, if the journal's disk has failed. Then no capture starts any more.
+    broken: OnceLock<String>,
+}
+
+struct Running {
+    hub: Arc<Hub>,
+    capture: JoinHandle<()>,
+    snapshots: Option<JoinHandle<()>>,
+    written: Receiver<Result<Writer>>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.hub.mark_stopped();
+        self.capture.abort();
+        self.snapshots.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Runs `work`, which waits for the disk, on a thread where it blocks no other task. `attempt` says what it does.
+async fn blocking<T: Send + 'static>(attempt: &str, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let ended = tokio::task::spawn_blocking(work).await;
+    ended.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
+}
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+impl Relay {
+    /// Creates a relay for `source`. Reads nothing yet: [`Relay::capture`], or the first stream that needs the journal,
+    /// starts the capture.
+    pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
+        Arc::new(Self {
+            source,
+            settings,
+            running: Mutex::new(None),
+            stopping: Notify::new(),
+            disk: OnceLock::new(),
+            hub: Default::default(),
+            cursor_lock: Arc::default(),
+            valid_starts: ValidStarts::default(),
+            broken: OnceLock::new(),
+        })
+    }
+
+    /// Returns the source that the stream `name` reads through the journal.
+    pub fn source(self: &Arc<Self>, name: &str) -> Arc<dyn Source> {
+        Arc::new(Journaled { relay: Arc::clone(self), name: name.to_owned() })
+    }
+
+    /// Reads the source into the journal until an error occurs, even if no stream follows the journal. Begins where the
+    /// journal ends, or else as early as the source can.
+    ///
+    /// # Errors
+    /// Why the capture has failed. The call returns only with an error.
+    pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
+        let hub = self.ensure(Requester::Journal).await?;
+        hub.wait(|_| None).await
+    }
+
+    /// Returns the shared state of the running capture, if there is one.
+    async fn current(&self) -> Option<Arc<Hub>> {
+        let running = self.running.lock().await;
+        running.as_ref().filter(|running| !running.hub.has_ended()).map(|running| Arc::clone(&running.hub))
+    }
+
+    /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last
+    /// changes. The source still has them, because the relay has not released them.
+    ///
+    /// # Errors
+    /// Why the journal could not be written.
+    pub async fn stop(&self) -> Result<()> {
+        // Clear the hub first, so that no restart begins after the notification.
+        self.last_hub().take();
+        self.stopping.notify_waiters();
+        let mut running = self.running.lock().await;
+        self.last_hub().take();
+        // Keep the lock, so that no caller opens the journal before it is closed.
+        let Some(ended) = running.take() else { return Ok(()) };
+        match self.finish(ended).await {
+            Err(error) if error.fault() == Fault::Transient => {
+                tracing::warn!(
+                    %error,
+                    "stopped while the journal's disk was full; the next start reads the missing changes again"
+                );
+                Ok(())
+            }
+            ended => ended,
+        }
+    }
+
+    /// Cleans up after a capture that has ended. Returns the shared state of the running capture, if there is one.
+    async fn reap_capture(&self, running: &mut Option<Running>) -> Result<Option<Arc<Hub>>> {
+        if let Some(ended) = running.take_if(|running| running.hub.has_ended()) {
+            self.finish(ended).await?;
+        }
+        Ok(running.as_ref().map(|running| Arc::clone(&running.hub)))
+    }
+
+    fn last_hub(&self) -> std::sync::MutexGuard<'_, Option<Arc<Hub>>> {
+        lock(&self.hub)
+    }
+
+    /// Returns the journal's folder, and opens it at the first call. The relay keeps the folder and its lock for as
+    /// long as the relay lives.
+    fn disk(&self) -> Result<Arc<dyn Disk>> {
+        if let Some(disk) = self.disk.get() {
+            return Ok(Arc::clone(disk));
+        }
+        // The first caller holds the lock of `running` or of an `Overflow`, so no other thread opens it at the same
+        // time.
+        let disk = (self.settings.disk)()?;
+        Ok(Arc::clone(self.disk.get_or_init(|| disk)))
+    }
+
+    /// Opens the journal for writing. Also returns the newest snapshot in it with no gap after it.
+    async fn open(&self) -> Result<(Writer, Option<Snapshot>)> {
+        if let Some(why) = self.broken.get() {
+            return Err(Error::config(why.clone()));
+        }
+        let (disk, options, keys) = (self.disk()?, (self.settings.options)(), self.settings.keys.clone());
+        let (writer, found, snapshot) = blocking("open the journal", move || {
+            let (writer, found) = Writer::open(Arc::clone(&disk), options)?;
+            let newest = found.snapshots.last().copied();
+            let snapshot = newest.filter(|newest| unbroken(&disk, &keys, newest.began).unwrap_or(false));
+            Ok((writer, found, snapshot))
+        })
+        .await?;
+        if let Some(cut) = found.cut {
+            tracing::warn!(
+                segment = cut.segment,
+                bytes = cut.bytes,
+                "removed an interrupted write from the end of the journal"
+            );
+        }
+        if let Some(damage) = found.damage {
+            tracing::error!(
+                damage,
+                "the journal is damaged at its end: driftless removes the damaged part, and reads those changes again \
+                 if the source still has them"
+            );
+        }
+        Ok((writer, snapshot))
+    }
+
+    /// Opens the source's stream at `from`. If the source no longer has the changes after `from`, most sources fail
+    /// here, and some only while the stream is read.
+    async fn follow(&self, from: &Checkpoint) -> Result<Box<dyn Tail>> {
+        self.source.tail(from, &self.pool()).await
+    }
+
+    fn pool(&self) -> Pool {
+        Pool::for_memory(self.settings.memory)
+    }
+
+    /// Starts a capture of the source's stream `tail`, which begins where the journal ends.
+    fn begin(&self, writer: Writer, snapshot: Option<Snapshot>, tail: Box<dyn Tail>) -> Result<Running> {
+        let names = self.settings.names.iter().map(String::as_str);
+        let releases = Releases::new(self.settings.ack, names);
+        let hub = Hub::new(self.pool().count() / 2, writer.durable(), &writer.reached(), releases);
+        hub.set_snapshot(snapshot);
+        self.last_hub().replace(Arc::clone(&hub));
+        let (requests, to_write) = crossbeam_channel::unbounded();
+        let (done, written) = crossbeam_channel::bounded(1);
+        let failed = |error| Error::transient("cannot start the journal's threads").because(error);
+        let appender = Appender {
+            name: self.settings.name.clone(),
+            sinks: self.settings.names.clone(),
+            hub: Arc::clone(&hub),
+            flusher: Flusher::start(&writer).map_err(failed)?,
+            writer,
+            disk: self.disk()?,
+            cursor_lock: Arc::clone(&self.cursor_lock),
+            requests: to_write,
+            done,
+            retention: self.settings.retention,
+            now: self.settings.now,
+            tidy_every: self.settings.periods.tidy,
+            tidied: std::time::Instant::now(),
+            reported: Vec::new(),
+            snapshot_bytes: 0,
+            unchecked_bytes: 0,
+            round: Round::default(),
+            under_way: None,
+        };
+        appender.start().map_err(failed)?;
+        let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshotter.run()));
+        let tick = self.settings.periods.tick;
+        let capture = tokio::spawn(capture::run(Arc::clone(&self.source), tail, Arc::clone(&hub), requests, tick));
+        Ok(Running { hub, capture, snapshots, written })
+    }
+
+    /// Creates the snapshotter for a capture, or returns `None` if snapshots are turned off.
+    fn snapshotter(&self, hub: &Arc<Hub>, requests: &Sender<Request>) -> Option<Snapshotter> {
+        let settings = self.settings.snapshots.as_ref()?;
+        Some(Snapshotter {
+            name: self.settings.name.clone(),
+            source: Arc::clone(&self.source),
+            store: Arc::clone(&settings.store),
+            every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
+            hub: Arc::clone(hub),
+            requests: requests.clone(),
+            now: self.settings.now,
+        })
+    }
+
+    /// Returns the shared state of the running capture. If no capture is running, starts one; the module [`begin`]
+    /// chooses the start position.
+    async fn ensure(self: &Arc<Self>, requester: Requester<'_>) -> Result<Arc<Hub>> {
+        let mut running = self.running.lock().await;
+        if let Some(hub) = self.reap_capture(&mut running).await? {
+            return Ok(hub);
+        }
+        let begun = self.start_capture(requester).await?;
+        let hub = Arc::clone(&running.insert(begun).hub);
+        let (name, pause) = (self.settings.name.clone(), self.settings.periods.retry);
+        tokio::spawn(restart::watch(Arc::downgrade(self), name, Arc::clone(&hub), pause));
+        Ok(hub)
+    }
+
+    /// Starts a new capture where the journal ends. `after` is the shared state of the capture that failed. Returns
+    /// `None` if the relay was stopped or another capture has begun since.
+    async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
+        let stopping = self.stopping.notified();
+        let mut running = self.running.lock().await;
+        let is_last = self.last_hub().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
+        if !is_last || self.reap_capture(&mut running).await?.is_some() {
+            return Ok(None);
+        }
+        let (writer, snapshot) = self.open().await?;
+        let from = writer.reached();
+        let tail = tokio::select! {
+            () = stopping => return Ok(None),
+            tail = self.follow(&from) => tail?,
+        };
+        let begun = self.begin(writer, snapshot, tail)?;
+        Ok(Some(Arc::clone(&running.insert(begun).hub)))
+    }
+
+    /// Returns the pin of the stream `name`: the position from which the stream follows the journal after its first
+    /// copy. The pin is a transaction boundary in the journal. It is not the source's head, because the journal may
+    /// lack that position.
+    async fn pin(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
+        let hub = self.ensure(Requester::Pin { again }).await?;
+        let start = hub.transaction_boundary().await?;
+        // Pin the source only now: that ensures that the source's store shows everything up to `start`.
+        self.source_pin(again).await?;
+        self.valid_starts.allow(name, &start);
+        // If this capture has ended, the journal may have another gap, so `start` may be invalid.
+        hub.ended().map_or(Ok(start), Err)
+    }
+
+    async fn tail(self: &Arc<Self>, name: &str, from: &Checkpoint, pool: &Pool) -> Result<Box<dyn Tail>> {
+        let own = from.tail();
+        let hub = self.ensure(Requester::Follower(name, &own)).await?;
+        self.check_history((name, &own)).await?;
+        Ok(Box::new(Follower::new(self, &hub, name, pool, &own).await?))
+    }
+
+    /// Ends a capture. Waits until everything captured is durable and the journal is closed.
+    async fn finish(&self, running: Running) -> Result<()> {
+        let written = running.written.clone();
+        // This ends the capture. The appender then gets no more requests, and closes the journal.
+        drop(running);
+        let waited = tokio::task::spawn_blocking(move || written.recv()).await;
+        let Ok(Ok(ended)) = waited else { return Err(Error::bug("cannot close the journal: its thread panicked")) };
+        if let Err(error) = &ended
+            && error.fault() == Fault::Config
+        {
+            self.broken.get_or_init(|| error.to_string());
+        }
+        ended.map(drop)
+    }
+
+    fn problem(&self) -> Option<String> {
+        let paused = self.running.try_lock().ok().and_then(|running| running.as_ref()?.hub.problem());
+        paused.or_else(|| self.source.problem())
+    }
+}
+
+/// The source that [`Relay::source`] returns for one stream.
+struct Journaled {
+    relay: Arc<Relay>,
+    name: String,
+}
+
+impl Source for Journaled {
+    driftless_core::without!(kept, is_near_limit);
+
+    /// Returns the source's head, plus the ended partitions that the journal still tracks. Without them, a destination
+    /// could forget an ended partition before it has told the relay that it has reached the partition's end.
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async move {
+            let mut head = self.relay.source.head().await?;
+            if head.is_empty() {
+                return Err(Error::transient("cannot ask the source for its newest position: its stream is not open"));
+            }
+            let hub = self.relay.last_hub().clone();
+            hub.iter().for_each(|hub| hub.add_ended_partitions(&mut head));
+            Ok(head)
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.relay.pin(&self.name, false))
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.relay.pin(&self.name, true))
+    }
+
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+        Box::pin(async move {
+            let hub = self.relay.ensure(Requester::Absent(&self.name, from)).await?;
+            self.relay.check_history((&self.name, from)).await?;
+            hub.set_checkpoint(&self.name, from);
+            // The registration on disk keeps the changes even if the copy outlasts this process or `retain`.
+            self.relay.register((&self.name, from), None).await
+        })
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(self.relay.tail(&self.name, from, pool))
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.relay.problem()
+    }
+}

@@ -1,0 +1,108 @@
+//! The ring holds the newest batches of a source in memory, for the followers (the tails of destinations) that keep up.
+//! Pure: does no I/O.
+//!
+//! Batches are numbered from 1, in the order in which the source gave them. Invariant: a batch is dropped only when the
+//! journal durably holds it. So a follower whose next batch is gone finds it in the journal.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use driftless_core::model::Batch;
+
+/// The result of looking up a batch by its number.
+#[derive(Debug)]
+pub enum Slot {
+    /// The ring holds the batch.
+    Here(Arc<Batch>),
+    /// The ring has dropped the batch; the journal has it.
+    Gone,
+    /// The batch has not arrived yet.
+    Coming,
+}
+
+/// The newest batches of a source, in the order in which they arrived.
+#[derive(Debug)]
+pub struct Ring {
+    kept: VecDeque<Arc<Batch>>,
+    /// The number of the oldest batch in the ring, or of the next batch if the ring is empty.
+    first: u64,
+    /// The number of the last batch that the journal durably holds.
+    durable: u64,
+    /// How many of the durable batches are kept.
+    keep: usize,
+}
+
+impl Ring {
+    /// Creates a ring that keeps up to `keep` durable batches, and all batches that the journal does not durably hold
+    /// yet.
+    pub fn new(keep: usize) -> Self {
+        Self { kept: VecDeque::new(), first: 1, durable: 0, keep }
+    }
+
+    /// Adds the next batch, and returns its number.
+    pub fn push(&mut self, batch: Arc<Batch>) -> u64 {
+        self.kept.push_back(batch);
+        self.last()
+    }
+
+    /// Returns the number of the newest batch, or 0 before the first one.
+    pub fn last(&self) -> u64 {
+        self.first + self.kept.len() as u64 - 1
+    }
+
+    /// Returns the number of the last batch that the journal durably holds.
+    pub fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Notes that the journal durably holds all batches up to number `upto`. Drops the oldest durable batches if the
+    /// ring has more than it should keep.
+    pub fn settle(&mut self, upto: u64) {
+        assert!(
+            upto >= self.durable && upto <= self.last(),
+            "the durable end must not move back, nor beyond the newest batch"
+        );
+        self.durable = upto;
+        let held = usize::try_from((self.durable + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        for _ in self.keep..held {
+            self.kept.pop_front();
+            self.first += 1;
+        }
+    }
+
+    /// Looks up the batch `number`.
+    pub fn get(&self, number: u64) -> Slot {
+        let Some(at) = number.checked_sub(self.first) else { return Slot::Gone };
+        let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));
+        found.map_or(Slot::Coming, |batch| Slot::Here(Arc::clone(batch)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_there(ring: &Ring, number: u64) -> bool {
+        matches!(ring.get(number), Slot::Here(_))
+    }
+
+    #[test]
+    fn ring_drops_only_durable_batches_beyond_its_size() {
+        let mut ring = Ring::new(2);
+        for number in 1..=5 {
+            assert_eq!(ring.push(Arc::new(Batch::unpooled())), number);
+        }
+        assert!((1..=5).all(|number| is_there(&ring, number)));
+        assert!(matches!(ring.get(6), Slot::Coming));
+        ring.settle(2);
+        assert!((1..=5).all(|number| is_there(&ring, number)));
+        ring.settle(4);
+        assert!(matches!(ring.get(2), Slot::Gone));
+        assert!((3..=5).all(|number| is_there(&ring, number)));
+        ring.settle(5);
+        assert!(matches!(ring.get(3), Slot::Gone));
+        assert_eq!((ring.last(), ring.durable()), (5, 5));
+        assert_eq!(ring.push(Arc::new(Batch::unpooled())), 6);
+        assert!(is_there(&ring, 6));
+    }
+}

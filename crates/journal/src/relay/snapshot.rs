@@ -1,0 +1,237 @@
+//! Keeps a recent snapshot of the source in the journal. A restore begins with a snapshot and applies later changes.
+//!
+//! The snapshotter reads the source's head (its newest position), scans the rows in pages, and reads the head again.
+//! Invariant: applying the changes between the two heads to the pages gives the state at the second head. So before
+//! the scan, the source's store must show every change that the journal held at the snapshot's start. Also, no patch
+//! between the heads may change a row's key. Such a patch takes values from the row under the old key, and the pages
+//! may have an older or newer version of that row.
+//!
+//! If the store can be frozen, all pages are from one moment, and the snapshot is consistent at the head right after
+//! that moment. But a table that is emptied later looks empty even in that frozen view. So an emptied table can force a
+//! running snapshot to start over. A changed key or a changed list of tables can do the same.
+//!
+//! A snapshot holds one page at a time in memory, and reads no faster than the journal writes. It takes less than half
+//! of the disk's free room. If a snapshot fails, the capture continues.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, Steps};
+use driftless_core::pool::Pool;
+use driftless_core::source::Source;
+use driftless_core::store::Store;
+use tokio::sync::oneshot;
+
+use super::appender::{Request, Step};
+use super::hub::Hub;
+
+/// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
+/// large enough for efficient reading.
+const PAGE_BYTES: usize = 256 << 10;
+/// LIMIT: shortest and longest pause after a snapshot that failed.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+/// LIMIT: attempts in a row to take a snapshot. If changes at the source invalidate all of them, the snapshotter backs
+/// off.
+const ATTEMPTS: u32 = 5;
+/// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the system clock may jump.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+
+/// Settings of the journal's snapshots.
+pub struct Snapshots {
+    /// The source's store, from which a snapshot reads the rows.
+    pub store: Arc<dyn Store>,
+    /// How old the newest snapshot may become.
+    pub every: Duration,
+}
+
+/// Takes snapshots while a capture runs.
+pub(super) struct Snapshotter {
+    pub(super) name: String,
+    pub(super) source: Arc<dyn Source>,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) every: Micros,
+    pub(super) hub: Arc<Hub>,
+    pub(super) requests: Sender<Request>,
+    pub(super) now: fn() -> Micros,
+}
+
+/// Size of a snapshot so far.
+#[derive(Clone, Copy, Default)]
+struct Taken {
+    rows: u64,
+    bytes: u64,
+}
+
+/// The result of reading the pages of a snapshot.
+enum Outcome {
+    /// All pages are in the journal. The snapshot is consistent at this head.
+    Whole(Checkpoint),
+    /// A change at the source has invalidated the pages. The text says which change. The next attempt may succeed.
+    Invalid(&'static str),
+}
+
+impl Snapshotter {
+    /// Takes snapshots until the capture ends.
+    pub(super) async fn run(self) {
+        tokio::select! {
+            biased;
+            () = self.hub.wait_for_end() => {}
+            () = self.keep_fresh() => {}
+            () = self.warn_if_stale() => {}
+        }
+    }
+
+    /// Takes a snapshot whenever the newest one is too old.
+    async fn keep_fresh(&self) {
+        // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
+        let (mut failures, mut needs) = (0, 0);
+        loop {
+            let due = self.due();
+            if !due.is_zero() {
+                tokio::time::sleep(due.min(LOOK_EVERY)).await;
+                continue;
+            }
+            let mut taken = Taken::default();
+            match self.attempt(&mut taken, needs).await {
+                Ok(()) => (failures, needs) = (0, taken.bytes),
+                Err(error) => {
+                    needs = needs.max(taken.bytes);
+                    let pause = (PAUSE.0 * 2_u32.saturating_pow(failures)).min(PAUSE.1);
+                    failures = (failures + 1).min(16);
+                    tracing::warn!(
+                        source = self.name,
+                        %error,
+                        ?pause,
+                        "could not take a snapshot for the journal; retrying after a pause"
+                    );
+                    tokio::time::sleep(pause).await;
+                }
+            }
+        }
+    }
+
+    /// Warns once if two `snapshot_every` intervals pass without a new snapshot.
+    async fn warn_if_stale(&self) {
+        let (begun, mut warned) = ((self.now)(), false);
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let last = self.hub.snapshot().map_or(begun, |snapshot| snapshot.ended_at);
+            let stale = (self.now)().saturating_sub(last) > self.every.saturating_mul(2);
+            if stale && !warned {
+                tracing::warn!(
+                    source = self.name,
+                    "the journal has had no new snapshot for two `snapshot_every` intervals; you can still restore any \
+                     moment since the last snapshot, but the restore takes longer"
+                );
+            }
+            warned = stale;
+        }
+    }
+
+    /// Returns the time until the next snapshot is due.
+    fn due(&self) -> Duration {
+        let Some(newest) = self.hub.snapshot() else { return Duration::ZERO };
+        let left = newest.ended_at.saturating_add(self.every).saturating_sub((self.now)());
+        // If the clock was set back, the snapshot must not stay fresh forever.
+        Duration::from_micros(left.clamp(0, self.every).unsigned_abs())
+    }
+
+    async fn attempt(&self, taken: &mut Taken, needs: u64) -> Result<()> {
+        let mut why = "";
+        for _ in 0..ATTEMPTS {
+            let begun = Instant::now();
+            *taken = Taken::default();
+            match self.take(taken, needs).await? {
+                Outcome::Whole(_) => {
+                    let (Taken { rows, bytes }, source) = (*taken, &self.name);
+                    tracing::info!(source, rows, bytes, took = ?begun.elapsed(), "the journal has a new snapshot");
+                    return Ok(());
+                }
+                Outcome::Invalid(what) => why = what,
+            }
+            tracing::info!(source = self.name, why, "restarting a snapshot for the journal");
+        }
+        Err(Error::transient(format!("cannot take a snapshot: {ATTEMPTS} attempts failed; last cause: {why}")))
+    }
+
+    async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Outcome> {
+        let head = self.source.head().await?;
+        self.hub.set_tracking(true);
+        let snapshot = self.write_step(Step::Begin(head, needs)).await?;
+        let read = self.read(snapshot, taken).await;
+        self.hub.set_tracking(false);
+        match &read {
+            Ok(Outcome::Whole(head)) => self.write_step(Step::End(snapshot, head.clone(), true)).await?,
+            // If this step cannot be written, the unfinished snapshot does no harm.
+            _ => self.write_step(Step::End(snapshot, Checkpoint::default(), false)).await.unwrap_or(snapshot),
+        };
+        read
+    }
+
+    /// Reads all tables and sends their pages to the journal. Returns the head at which the snapshot is consistent,
+    /// after the journal has reached that head.
+    async fn read(&self, snapshot: u64, taken: &mut Taken) -> Result<Outcome> {
+        const MOVED: &str = "the keys of some rows changed during the snapshot";
+        // Make the store show everything up to this head. That includes all that the journal held when the snapshot
+        // began.
+        self.source.head().await?;
+        self.store.visible().await?;
+        let tables = self.store.tables().await?;
+        let frozen = self.store.frozen().await?;
+        let mut moment = None;
+        if frozen.is_some() {
+            let head = self.source.head().await?;
+            self.hub.reach(&head).await?;
+            if self.hub.moved.get() {
+                return Ok(Outcome::Invalid(MOVED));
+            }
+            moment = Some(head);
+        }
+        self.pages(frozen.as_deref().unwrap_or(&*self.store), snapshot, taken).await?;
+        // End the view as soon as possible: until then, the server cannot clean up old rows.
+        drop(frozen);
+        if self.store.tables().await? != tables {
+            return Ok(Outcome::Invalid("tables changed while driftless read them"));
+        }
+        let head = self.source.head().await?;
+        self.hub.reach(&head).await?;
+        Ok(match moment {
+            Some(_) if self.hub.cleared.get() => Outcome::Invalid("a table was emptied while driftless read it"),
+            Some(moment) => Outcome::Whole(moment),
+            None if self.hub.moved.get() => Outcome::Invalid(MOVED),
+            None => Outcome::Whole(head),
+        })
+    }
+
+    async fn pages(&self, store: &dyn Store, snapshot: u64, taken: &mut Taken) -> Result<()> {
+        let pool = Pool::new(1, PAGE_BYTES);
+        for range in store.ranges(1).await? {
+            let partition = PartitionId::new(format!("!snapshot/{snapshot}/{}", range.name));
+            let mut after = Position::Start;
+            while after != Position::End {
+                let mut batch = pool.take().await;
+                batch.begin(&partition, after.clone(), Steps::Key);
+                let mut batch = store.scan(&range, &after, batch, PAGE_BYTES).await?;
+                // Name a table even if it has no rows, so that a restore creates it.
+                batch.table(&range.table);
+                after = batch.upto().clone();
+                if !range.table.is_pseudo() {
+                    taken.rows += batch.len() as u64;
+                    taken.bytes += batch.bytes() as u64;
+                }
+                self.write_step(Step::Page(snapshot, batch)).await?;
+                driftless_core::failpoint::reach("journal-snapshot-page");
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_step(&self, step: Step) -> Result<u64> {
+        let gone = || Error::transient("cannot take a snapshot: the journal's writer has stopped");
+        let (answer, answered) = oneshot::channel();
+        self.requests.send(Request::Step(step, answer)).map_err(|_| gone())?;
+        answered.await.map_err(|_| gone())?
+    }
+}

@@ -1,0 +1,330 @@
+//! Positions a reader in a journal: by sequence, position, checkpoint or time.
+//!
+//! There is no index file that could be out of date: a seek uses the segments themselves. A segment is named by its
+//! first frame's sequence. The first record of each segment holds the position of each partition and the latest commit
+//! time so far. Frames hold their times unencrypted. Invariant: if the target does not exist, a seek fails and never
+//! falls back to the beginning or the end.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position};
+
+use super::codec::Snapshot;
+use super::crypt::Keys;
+use super::files::Disk;
+use super::reader::{Fetched, Reader, ResumePoint};
+use super::records::{self, JournalState, Note};
+use super::segment::{Found, Segment, segments};
+
+/// LIMIT: about how many bytes of changes are read at a time.
+const FILL: usize = 256 << 10;
+
+impl Reader {
+    /// Creates a reader that begins at the frame `sequence`. The very first frame has sequence 1.
+    ///
+    /// # Errors
+    /// PositionLost, when the frame was removed or is not written yet; Corrupt, when anything on the way to it is
+    /// damaged.
+    pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
+        let all = segments(&*disk)?;
+        let first = all.iter().rev().find(|first| **first <= sequence);
+        let lost = |why: String| Error::position_lost(why).during(format!("read the journal from frame {sequence}"));
+        if let (None, Some(oldest)) = (first, all.first()) {
+            return Err(lost(format!("the journal begins at frame {oldest}")));
+        }
+        let mut reader = Self::at_segment(disk, keys, first.copied().unwrap_or(1));
+        reader.skip_until(sequence.saturating_sub(1), |_, _| false)?;
+        if reader.sequence() + 1 < sequence {
+            return Err(lost(format!("the journal ends at frame {}", reader.sequence())));
+        }
+        Ok(reader)
+    }
+
+    /// Creates a reader that begins at the oldest frame that is left.
+    ///
+    /// # Errors
+    /// Config, when the folder cannot be read.
+    pub fn at_beginning(disk: Arc<dyn Disk>, keys: Keys) -> Result<Self> {
+        let first = segments(&*disk)?.first().copied().unwrap_or(1);
+        Ok(Self::at_segment(disk, keys, first))
+    }
+
+    /// Creates a reader that begins at the first run (consecutive changes) of `partition` that reaches beyond
+    /// `position`. The reader returns the whole run, even the changes before the position.
+    ///
+    /// # Errors
+    /// PositionLost, when the journal does not hold what follows the position; Corrupt, when anything on the way to it
+    /// is damaged.
+    pub fn at_position(disk: Arc<dyn Disk>, keys: Keys, partition: &PartitionId, position: &Position) -> Result<Self> {
+        let lost = || {
+            Error::position_lost(format!(
+                "cannot read the journal from {partition} {position}: the changes after that position are missing"
+            ))
+        };
+        let all = segments(&*disk)?;
+        // Positions only grow. So search the last segment that begins at or before `position`.
+        for first in all.iter().rev() {
+            let reaches_back = state_at_segment(&disk, &keys, *first)?
+                .is_some_and(|state| state.reached.names(partition) && state.reached.get(partition) <= position);
+            if !reaches_back && *first != all[0] {
+                continue;
+            }
+            let mut reader = Self::at_segment(disk, keys, *first);
+            let mut base = None;
+            reader.skip_until(u64::MAX, |fetched, run| {
+                let found =
+                    *fetched == Fetched::Run && run.partition == *partition && records::reached(run) > *position;
+                if found {
+                    base = Some(run.base().clone());
+                }
+                found
+            })?;
+            let is_continuous = match base {
+                Some(base) => base <= *position,
+                // Nothing comes after the position, so it must be the end of the journal.
+                None => reader.reached().names(partition) && reader.reached().get(partition) == position,
+            };
+            return if is_continuous { Ok(reader) } else { Err(lost()) };
+        }
+        Err(lost())
+    }
+
+    /// Creates a reader that resumes after a consumer's checkpoint `from`, like [`driftless_core::source::Source::tail`]. The
+    /// reader starts at the first run (consecutive changes) with a change that the consumer may lack. So it may return
+    /// duplicates, which the consumer must drop, as a lane does. If `from` does not name a partition, the journal must
+    /// hold that partition from its start. The reader ignores the engine's own partitions in `from`, whose names begin
+    /// with `!`.
+    ///
+    /// # Errors
+    /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
+    /// way there is damaged.
+    pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
+        let from = from.tail();
+        let lost = |what: &str| Error::position_lost(format!("cannot read the journal from {from}: {what}"));
+        let end = end_of(&disk, &keys)?.reached;
+        let beyond = |(partition, position): &(&PartitionId, &Position)| {
+            let forgotten = **position == Position::End && !end.names(partition);
+            !forgotten && end.get(partition) < *position
+        };
+        if let Some((partition, position)) = from.iter().find(beyond) {
+            return Err(lost(&format!("the journal does not reach {partition} {position}")));
+        }
+        for first in segments(&*disk)?.into_iter().rev() {
+            let Some(state) = state_at_segment(&disk, &keys, first)? else { continue };
+            if begins_too_late(&state.reached, &from, &end) {
+                continue;
+            }
+            let mut reader = Self::at_segment(disk, keys, first);
+            reader.skip_consumed_runs(&from)?;
+            return Ok(reader);
+        }
+        Err(lost("the journal begins after that checkpoint"))
+    }
+
+    /// Creates a reader that resumes after a consumer's checkpoint `from`. `point` is where this consumer stopped
+    /// reading earlier. The search starts there to save time, unless `point` is after `from`.
+    ///
+    /// # Errors
+    /// As [`Reader::at_checkpoint`].
+    pub(super) fn at_checkpoint_near(
+        disk: Arc<dyn Disk>,
+        keys: Keys,
+        from: &Checkpoint,
+        point: Option<&ResumePoint>,
+    ) -> Result<Self> {
+        if let Some(point) = point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
+            && let Ok(mut reader) = Self::resume(Arc::clone(&disk), keys.clone(), point)
+            && reader.skip_consumed_runs(from).is_ok()
+        {
+            return Ok(reader);
+        }
+        loop {
+            // During the search, retention may remove a segment that this consumer does not need. Then search again.
+            let oldest = segments(&*disk)?.first().copied();
+            let found = Self::at_checkpoint(Arc::clone(&disk), keys.clone(), from);
+            if found.is_ok() || segments(&*disk)?.first().copied() == oldest {
+                return found;
+            }
+        }
+    }
+
+    /// Skips the runs that a consumer with the checkpoint `from` already has.
+    fn skip_consumed_runs(&mut self, from: &Checkpoint) -> Result<()> {
+        self.from = Some(from.clone());
+        self.skip_until(u64::MAX, |fetched, run| match fetched {
+            Fetched::Run => !has_consumed(from, run),
+            Fetched::Note(note) => matches!(note, Note::Gap { .. }),
+            _ => false,
+        })?;
+        Ok(())
+    }
+
+    /// Creates a reader that begins at the first frame with a change that was committed at `time` or later. All changes
+    /// before that frame are older.
+    ///
+    /// # Errors
+    /// PositionLost, when such a change may have been removed; Corrupt, when anything on the way to it is damaged.
+    pub fn at_time(disk: Arc<dyn Disk>, keys: Keys, time: Micros) -> Result<Self> {
+        let all = segments(&*disk)?;
+        for first in all.iter().rev() {
+            let Some(state) = state_at_segment(&disk, &keys, *first)? else { continue };
+            if state.latest >= time {
+                if *first == all[0] {
+                    let text = format!("cannot find that time: the journal may begin later, at frame {first}");
+                    return Err(Error::position_lost(text));
+                }
+                continue;
+            }
+            let Some(mut segment) = Segment::open(&*disk, *first, None)? else { continue };
+            let mut sequence = *first;
+            while let Found::Frame(head) = segment.skim(&*disk)? {
+                if head.latest >= time {
+                    break;
+                }
+                sequence = head.sequence + 1;
+            }
+            return Self::at_sequence(disk, keys, sequence);
+        }
+        Self::at_beginning(disk, keys)
+    }
+
+    /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
+    /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
+    /// [`Fetched::End`] or [`Fetched::Torn`].
+    pub(super) fn skip_until(
+        &mut self,
+        through: u64,
+        mut wanted: impl FnMut(&Fetched, &Batch) -> bool,
+    ) -> Result<Option<Fetched>> {
+        loop {
+            let mut batch = Batch::unpooled();
+            match self.next(&mut batch, usize::MAX, through)? {
+                end @ (Fetched::End | Fetched::Torn(_)) => return Ok(Some(end)),
+                fetched if wanted(&fetched, &batch) => {
+                    self.rewind();
+                    return Ok(None);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Returns whether a segment begins after a consumer's checkpoint `from`, so that a start there would skip changes.
+/// `reached` is the checkpoint at the segment's start, and `end` the checkpoint at the journal's end. An ended
+/// partition does not count if both `from` and `end` have forgotten it. That is safe, because the journal forgets a
+/// partition only when no frame mentions it any more.
+fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
+    reached.iter().any(|(partition, position)| {
+        let is_forgotten = *position == Position::End && !from.names(partition) && !end.names(partition);
+        position > from.get(partition) && !is_forgotten
+    })
+}
+
+/// Returns whether the consumer's checkpoint `from` certainly covers all changes in `run`.
+fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
+    let (at, end) = (from.get(&run.partition), records::reached(run));
+    // Within an open transaction, only positions with the same boundary can be compared.
+    from.names(&run.partition) && end <= *at && (!run.is_open() || end.boundary() == at.boundary())
+}
+
+/// Returns the state of the journal where the segment `first` begins, or `None` if that segment has no sound frame yet.
+fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Option<JournalState>> {
+    Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
+}
+
+/// Returns the state at the journal's end, from the newest segment that holds frames.
+fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<JournalState> {
+    for first in segments(&**disk)?.into_iter().rev().take(2) {
+        let mut reader = Reader::at_segment(Arc::clone(disk), keys.clone(), first);
+        reader.skip_until(u64::MAX, |_, _| false)?;
+        if reader.sequence() >= first {
+            return Ok(reader.state);
+        }
+    }
+    Ok(JournalState::default())
+}
+
+/// Returns the complete snapshots that the journal holds, oldest first.
+///
+/// # Errors
+/// Corrupt, when the newest segment is damaged.
+pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
+    let oldest = segments(&**disk)?.first().copied().unwrap_or(1);
+    let state = end_of(disk, keys)?;
+    Ok(state.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
+}
+
+/// Two equivalent positions of a partition: the source committed nothing between them. The journal recorded the earlier
+/// position, and a consumer's checkpoint has the later position. The fields are: partition, the journal's position, the
+/// consumer's position.
+pub type Alias = (PartitionId, Position, Position);
+
+/// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
+/// source directly: between transactions, a source may report different positions to each reader. The search stops at
+/// the first mark after each position, or at the latest after the frame `through`.
+///
+/// # Errors
+/// As [`Reader::at_checkpoint`].
+pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u64) -> Result<Vec<Alias>> {
+    let boundary = |position: &Position| position.boundary().map(Position::at);
+    let mut open: Vec<(PartitionId, Position, Option<Position>)> = Vec::new();
+    for (partition, position) in from.iter().filter(|(partition, _)| !partition.is_engine()) {
+        // `Start` and `End` need no alias: nothing lies before `Start` or after `End`.
+        if let (Position::At { .. }, Some(at)) = (position, boundary(position)) {
+            open.push((partition.clone(), at, None));
+        }
+    }
+    let mut found = Vec::new();
+    let mut reader = Reader::at_checkpoint(Arc::clone(disk), keys.clone(), from)?;
+    while !open.is_empty() {
+        let mut batch = Batch::unpooled();
+        match reader.next(&mut batch, FILL, through)? {
+            Fetched::Run => {}
+            Fetched::End | Fetched::Torn(_) => break,
+            Fetched::Page(_) | Fetched::Note(_) => continue,
+        }
+        let Some(index) = open.iter().position(|(partition, ..)| *partition == batch.partition) else { continue };
+        let (_, at, before) = &mut open[index];
+        before.get_or_insert(boundary(batch.base()).unwrap_or(Position::Start));
+        let passed = batch.marks().partition_point(|mark| mark.upto <= *at);
+        if let Some(mark) = passed.checked_sub(1).map(|last| &batch.marks()[last]) {
+            *before = Some(mark.upto.clone());
+        }
+        if passed < batch.marks().len() {
+            let (partition, at, before) = open.swap_remove(index);
+            found.extend(before.filter(|before| *before < at).map(|before| (partition, before, at)));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether the journal has no gap after the frame `from`. If so, a restore can replay all later changes.
+///
+/// # Errors
+/// Corrupt, when the beginning of a segment is damaged; Config, when the folder cannot be read.
+pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64) -> Result<bool> {
+    let all = segments(&**disk)?;
+    let begin = all.partition_point(|first| *first <= from).saturating_sub(1);
+    let mut before = Checkpoint::default();
+    // A gap ends its segment, and the next segment begins without the lost partitions.
+    for first in &all[begin..] {
+        let Some(state) = state_at_segment(disk, keys, *first)? else { continue };
+        // An ended partition may be missing because the journal has forgotten it. That is no gap.
+        let is_lost = |(partition, at): (_, &Position)| *at != Position::End && !state.reached.names(partition);
+        if before.iter().any(is_lost) {
+            return Ok(false);
+        }
+        before = state.reached;
+    }
+    Ok(true)
+}
+
+/// Returns the position of each partition at the journal's end.
+///
+/// # Errors
+/// Corrupt, when the newest segment is damaged.
+pub fn reached(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Checkpoint> {
+    Ok(end_of(disk, keys)?.reached)
+}

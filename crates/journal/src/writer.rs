@@ -1,0 +1,322 @@
+//! Appends to a journal. Many callers may append at once, and one fsync makes all waiting data durable.
+//!
+//! Invariant: every frame up to [`Writer::durable`] survives a power loss. To make its data durable, a caller writes to
+//! the disk itself, or waits for the caller that is writing. Callers can append during a write, and the next write
+//! includes all of that data (group commit). A newly opened writer begins a new segment, and continues the journal's
+//! sequence numbers. The functions block: do not call them from an async task. They start no thread and read no clock.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId};
+
+use super::back::Back;
+use super::codec::Snapshot;
+use super::crypt::Keys;
+use super::files::Disk;
+use super::format::Salt;
+use super::front::Front;
+use super::records::Note;
+use super::recover::{Recovered, recover};
+
+/// Which frames are packed (compressed).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pack {
+    /// Compress a frame only if that does not delay the writer.
+    WherePays,
+    /// Compress every frame that becomes smaller.
+    Always,
+    /// Compress nothing.
+    Never,
+}
+
+/// What a new writer does if the newest segment of the journal is damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnDamage {
+    /// Refuse to open the journal.
+    Refuse,
+    /// Cut the damaged part off, and report it. For callers that can read the lost data again from the source, or
+    /// resync the destinations.
+    Cut,
+}
+
+/// Settings of a writer.
+pub struct Options {
+    /// The name of the source's backend. The writer refuses a folder whose journal has another lineage.
+    pub lineage: String,
+    /// Size at which a segment is closed, in bytes.
+    pub segment_bytes: u64,
+    /// Age at which a segment is closed, in microseconds.
+    pub segment_age: Micros,
+    /// The writer closes a frame when its records reach this many bytes. Each frame is checked, packed and decrypted as
+    /// a whole. A reader holds a frame in memory twice.
+    pub frame_bytes: usize,
+    /// Size of the write buffer in bytes; one batch may exceed it. While the buffer is full, the writer refuses new
+    /// data.
+    pub waiting_bytes: usize,
+    /// Which frames are packed.
+    pub pack: Pack,
+    /// The key that encrypts new segments, if any, and the keys of older ones.
+    pub keys: Keys,
+    /// What to do if the newest part of the journal is damaged.
+    pub on_damage: OnDamage,
+    /// Returns 16 random bytes, new at each call.
+    pub salt: Box<dyn FnMut() -> Salt + Send>,
+}
+
+impl Options {
+    /// Returns the defaults: segments of 64 MiB or an hour, frames of 256 KiB, a write buffer of 16 MiB,
+    /// [`Pack::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
+    pub fn new(lineage: impl Into<String>) -> Self {
+        Self {
+            lineage: lineage.into(),
+            segment_bytes: 64 << 20,
+            segment_age: 3_600_000_000,
+            frame_bytes: 256 << 10,
+            waiting_bytes: 16 << 20,
+            pack: Pack::WherePays,
+            keys: Keys::default(),
+            on_damage: OnDamage::Refuse,
+            salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
+        }
+    }
+}
+
+/// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
+/// data is lost.
+#[derive(Clone)]
+pub struct Writer(Arc<Shared>);
+
+/// Lock order: a caller that holds `back` may lock `front`, but never the other way round.
+struct Shared {
+    front: Mutex<Front>,
+    back: Mutex<Back>,
+    durable: AtomicU64,
+}
+
+impl Writer {
+    /// Opens a journal, or begins one in an empty folder. Makes the last writes durable, cuts off a write that a crash
+    /// left incomplete, and returns what it found.
+    ///
+    /// # Errors
+    /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is
+    /// full; Corrupt, when the newest segment is damaged, or durable frames are missing at the end.
+    pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<(Self, Recovered)> {
+        let (found, state, salt) = recover(&disk, &options)?;
+        let back = Back::new(disk, options.waiting_bytes);
+        let shared = Shared {
+            durable: AtomicU64::new(found.last),
+            front: Mutex::new(Front::new(options, found.last, salt, state)),
+            back: Mutex::new(back),
+        };
+        Ok((Self(Arc::new(shared)), found))
+    }
+
+    /// Returns the sequence of the last frame that is safely on disk.
+    pub fn durable(&self) -> u64 {
+        // ORDERING: Acquire, so that the caller also sees what `write` did before it stored the sequence.
+        self.0.durable.load(Ordering::Acquire)
+    }
+
+    /// Returns how many bytes are being written to the disk.
+    pub fn under_way(&self) -> usize {
+        self.front().under_way
+    }
+
+    /// Sets whether the disk is faster than compression. If so, the writer does not compress full frames.
+    pub fn disk_is_quick(&self, quick: bool) {
+        self.front().quick = quick;
+    }
+
+    /// Returns the size of the write buffer in bytes.
+    pub fn waiting_bytes(&self) -> usize {
+        self.front().options.waiting_bytes
+    }
+
+    /// Returns the position that each partition has reached, including changes that are not durable yet.
+    pub fn reached(&self) -> Checkpoint {
+        self.front().state.reached.clone()
+    }
+
+    /// Returns the complete snapshots, oldest first. Retention may have removed parts of them.
+    pub fn snapshots(&self) -> Vec<Snapshot> {
+        self.front().state.whole().copied().collect()
+    }
+
+    /// Appends the part of a tail's `batch` that is not in the journal yet. That part is durable once
+    /// [`Writer::durable`] reaches the returned sequence.
+    ///
+    /// # Errors
+    /// Transient, when the write buffer is full: nothing was appended; call [`Writer::commit`], then try again.
+    /// PositionLost, when the batch begins after the position that its partition has reached, so that changes are
+    /// missing: see [`Writer::gap`]. Rejected, for a change that fits into no frame. Config, after the disk failed.
+    pub fn append(&self, batch: &Batch, now: Micros) -> Result<u64> {
+        self.front().batch(batch, now)
+    }
+
+    /// Begins a snapshot and returns its number. `head` is the source's current head. Gives up an unfinished snapshot.
+    ///
+    /// # Errors
+    /// Transient, when the write buffer is full; Config, after the disk failed.
+    pub fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
+        let mut front = self.front();
+        let snapshot = front.state.last_snapshot + 1;
+        front.note(&Note::Began { snapshot, at: now, head: head.clone() }, now)?;
+        Ok(snapshot)
+    }
+
+    /// Appends `batch`, which a scan has filled, as a page of `snapshot`.
+    ///
+    /// # Errors
+    /// As [`Writer::append`]. Also Transient, when this snapshot was given up: begin another one.
+    pub fn append_page(&self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+        self.front().page(snapshot, batch, now)
+    }
+
+    /// Ends `snapshot`. `whole` says that the journal has all pages and that the snapshot is consistent at `head`. If
+    /// `whole` is false, the writer abandons the snapshot.
+    ///
+    /// # Errors
+    /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
+    pub fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
+        let mut front = self.front();
+        front.require_open_snapshot(snapshot)?;
+        if whole && !front.state.reached.covers_open_partitions(head) {
+            let text = format!("cannot end snapshot {snapshot}: the journal has not reached {head} yet");
+            return Err(Error::transient(text));
+        }
+        front.note(&Note::Ended { snapshot, at: now, whole, head: head.clone() }, now)
+    }
+
+    /// Gives up the snapshot that is being written. Returns whether there was one. Writes no record, so it works on a
+    /// full disk: a snapshot without an end record counts as given up.
+    pub fn give_up_snapshot(&self) -> bool {
+        self.front().give_up()
+    }
+
+    /// Records a gap: changes of these `partitions` are missing. `why` gives the reason, in one sentence. The next
+    /// batch of each partition may begin at any position.
+    ///
+    /// # Errors
+    /// Transient, when the write buffer is full; Config, after the disk failed.
+    pub fn gap(&self, partitions: &[PartitionId], why: &str, now: Micros) -> Result<u64> {
+        let mut front = self.front();
+        let lost = positions(&front, partitions);
+        front.note(&Note::Gap { at: now, why: why.to_owned(), lost }, now)
+    }
+
+    /// Records that the journal stops tracking these `partitions`, which have ended.
+    ///
+    /// # Errors
+    /// Transient, when the write buffer is full; Config, after the disk failed.
+    pub fn forget(&self, partitions: &[PartitionId], now: Micros) -> Result<u64> {
+        let mut front = self.front();
+        let positions = positions(&front, partitions);
+        front.note(&Note::Forgot(positions), now)
+    }
+
+    /// Records that the source may discard its history up to `upto`. Readers must accept this record of
+    /// the format, but the product does not write it.
+    #[cfg(test)]
+    pub(super) fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
+        self.front().note(&Note::Released(upto.clone()), now)
+    }
+
+    /// Replaces the keys. The next record begins a new segment, which is encrypted with the current key of `keys`.
+    #[cfg(test)]
+    pub(super) fn use_keys(&self, keys: Keys) -> Result<()> {
+        self.front().use_keys(keys)
+    }
+
+    /// Makes everything durable that was appended before the call. Returns the last durable sequence.
+    ///
+    /// # Errors
+    /// Transient, when the disk is full: nothing is lost, call again when there may be room. Config, when the disk
+    /// failed: this writer can write nothing more.
+    pub fn commit(&self) -> Result<u64> {
+        let last = self.front().last();
+        self.settle(last)
+    }
+
+    /// Makes everything durable up to the frame `sequence`. Writes nothing if another caller has done that. Returns the
+    /// last durable sequence.
+    ///
+    /// # Errors
+    /// As [`Writer::commit`].
+    pub fn settle(&self, sequence: u64) -> Result<u64> {
+        if self.durable() >= sequence {
+            return Ok(self.durable());
+        }
+        let mut back = self.back();
+        // First retry the group that failed on a full disk, then write the newer frames.
+        for _ in 0..2 {
+            if self.durable() >= sequence && back.group.is_none() {
+                break;
+            }
+            self.fetch(&mut back);
+            self.write(&mut back)?;
+        }
+        Ok(self.durable())
+    }
+
+    /// Moves all waiting frames into a group for [`Writer::put`] to write. Callers can append more in the meantime.
+    /// Does nothing while an earlier group is not durable. Returns the last sequence that is in a group or durable.
+    pub fn take(&self) -> u64 {
+        let mut back = self.back();
+        self.fetch(&mut back);
+        back.group.as_ref().map_or_else(|| self.durable(), |group| group.last)
+    }
+
+    /// Writes and syncs exactly the frames that [`Writer::take`] collected. Returns the last durable sequence.
+    ///
+    /// # Errors
+    /// As [`Writer::commit`].
+    pub fn put(&self) -> Result<u64> {
+        self.write(&mut self.back())?;
+        Ok(self.durable())
+    }
+
+    /// Syncs all appended frames, and then the mark file. That file records the last frame's sequence, so that the next
+    /// process can detect missing frames even after a power loss. Returns the last durable sequence.
+    ///
+    /// # Errors
+    /// As [`Writer::commit`].
+    pub fn close(&self) -> Result<u64> {
+        let last = self.commit()?;
+        self.back().close();
+        Ok(last)
+    }
+
+    fn fetch(&self, back: &mut Back) {
+        if back.group.is_none() {
+            back.group = self.front().take(&mut back.spare);
+        }
+    }
+
+    fn write(&self, back: &mut Back) -> Result<()> {
+        let written = back.write();
+        if back.dead {
+            self.front().die("its disk failed earlier; check the disk, then restart driftless");
+        }
+        if let Some(last) = written? {
+            self.front().done(last);
+            // ORDERING: Release, see `durable`.
+            self.0.durable.store(last, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    pub(super) fn front(&self) -> MutexGuard<'_, Front> {
+        self.0.front.lock().expect("no thread may panic while the waiting frames are locked")
+    }
+
+    pub(super) fn back(&self) -> MutexGuard<'_, Back> {
+        self.0.back.lock().expect("no thread may panic while the disk is locked")
+    }
+}
+
+fn positions(front: &Front, partitions: &[PartitionId]) -> Checkpoint {
+    let reached = &front.state.reached;
+    partitions.iter().map(|partition| (partition.clone(), reached.get(partition).clone())).collect()
+}

@@ -1,0 +1,371 @@
+//! Writes a change as a record of Kafka, and reads it back. Pure.
+//!
+//! A record's key and value are meant for consumers other than driftless. The JSON formats use Debezium's layout, as
+//! written by Kafka Connect's `JsonConverter`. The header [`HEADER`] has what driftless needs to restore the exact row.
+//! The header also says where the body is, so a reader need not know the format.
+
+use std::ffi::CStr;
+use std::io::Write as _;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bincode::{BorrowDecode, Encode};
+use driftless_core::convert::columns::{Columns, Description, Type};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Micros, Op, Row};
+use serde_json::{Value, json};
+
+use super::convert;
+use super::state::TableId;
+
+/// The name of the header that driftless adds to each record, as a C string for librdkafka.
+pub(super) const C_HEADER: &CStr = c"__driftless";
+/// [`C_HEADER`] as text.
+pub(super) const HEADER: &str = match C_HEADER.to_str() {
+    Ok(name) => name,
+    Err(_) => panic!("the name of the header must be UTF-8"),
+};
+const VERSION: u8 = 1;
+
+/// The field of a key in which Debezium names the table, if several tables share a topic.
+const TABLE_FIELD: &str = "__dbz__physicalTableIdentifier";
+
+/// How keys and values are written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Format {
+    /// JSON in the layout of Debezium's change events, the *envelope*.
+    #[default]
+    Json,
+    /// Debezium's envelope, with its schema in each record.
+    JsonWithSchema,
+    /// The key and the body as driftless holds them.
+    Binary,
+}
+
+impl Format {
+    /// The values of `format` in the configuration.
+    pub(super) const NAMES: [(&str, Self); 3] =
+        [("json", Self::Json), ("json_with_schema", Self::JsonWithSchema), ("binary", Self::Binary)];
+
+    pub(super) fn name(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+}
+
+/// What a record does to its key, and where its body is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
+pub(super) enum Effect<'a> {
+    /// A put. The row's body is the record's value.
+    Value,
+    /// A put. The row's body is here, in the header.
+    Body(&'a [u8]),
+    /// A put of a Teleport item. `prefix` holds the item's expiry and revision. The bytes `start..end` of the record's
+    /// value hold the item's value, as base64.
+    Item { prefix: &'a [u8], start: usize, end: usize },
+    /// Removes the key.
+    Delete,
+    /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
+    /// [`Effect::Delete`].
+    Tombstone,
+}
+
+/// The value of the header [`HEADER`]: a version byte, then these fields in bincode's standard encoding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
+pub(super) struct Header<'a> {
+    /// Number of the record in its partition, from 1.
+    pub(super) sequence: u64,
+    pub(super) table: TableId,
+    /// See [`Row::at`].
+    pub(super) at: Micros,
+    /// See [`Row::fresh`].
+    pub(super) fresh: bool,
+    /// See [`Row::key`].
+    pub(super) key: &'a [u8],
+    pub(super) effect: Effect<'a>,
+}
+
+impl<'a> Header<'a> {
+    /// Replaces the contents of `out` by the header's value.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+        out.clear();
+        let written = bincode::encode_into_std_write((VERSION, self), out, bincode::config::standard());
+        written.map(drop).map_err(|_| Error::bug("cannot encode the header of a record"))
+    }
+
+    /// Decodes the header's value.
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<Self> {
+        let (&VERSION, rest) = bytes.split_first().ok_or_else(damaged)? else {
+            return Err(Error::config("a newer driftless wrote this record; use that version"));
+        };
+        Ok(bincode::borrow_decode_from_slice(rest, bincode::config::standard()).map_err(|_| damaged())?.0)
+    }
+
+    /// Returns the body that the record sets; `None` if it removes its key. `value` is the record's value.
+    pub(super) fn body<'b>(&self, value: &'b [u8], scratch: &'b mut Vec<u8>) -> Result<Option<&'b [u8]>>
+    where
+        'a: 'b,
+    {
+        Ok(match self.effect {
+            Effect::Value => Some(value),
+            Effect::Body(body) => Some(body),
+            Effect::Item { prefix, start, end } => {
+                scratch.clear();
+                scratch.extend_from_slice(prefix);
+                STANDARD.decode_vec(value.get(start..end).ok_or_else(damaged)?, scratch).map_err(|_| damaged())?;
+                Some(scratch)
+            }
+            Effect::Delete | Effect::Tombstone => None,
+        })
+    }
+}
+
+fn damaged() -> Error {
+    Error::corrupt("the record is damaged; capture into a new topic")
+}
+
+/// The start and the end of some bytes in a record's value.
+type Span = (usize, usize);
+
+/// Writes the keys and values of one table.
+pub(super) struct Encoder {
+    format: Format,
+    columns: Arc<dyn Columns>,
+    is_item: bool,
+    /// For each column: its name as a JSON key, such as `"id":`, and its type.
+    fields: Vec<(String, Type)>,
+    key: Vec<usize>,
+    /// The text before the key's first column, and the text after its last.
+    around_key: [String; 2],
+    /// The text before the envelope, and the text after it.
+    around_value: [String; 2],
+    /// The fields of the envelope's `source` object that are the same in all records.
+    source: String,
+}
+
+impl Encoder {
+    /// Creates the encoder of a table. Set `is_item` if its bodies are Teleport's items. `connector` is the backend
+    /// of the source, and `topic` the name of the topic.
+    pub(super) fn new(
+        format: Format,
+        columns: Arc<dyn Columns>,
+        table: &Description,
+        is_item: bool,
+        (connector, topic): (&str, &str),
+    ) -> Self {
+        let name = if table.name.is_empty() { topic } else { &table.name };
+        let identifier = (!table.name.is_empty()).then(|| format!("{topic}.{}.{name}", table.schema));
+        let after_key =
+            identifier.as_ref().map(|name| format!(",\"{TABLE_FIELD}\":{}", json!(name))).unwrap_or_default();
+        let (key_schema, value_schema) = schemas(table, identifier.as_deref(), topic);
+        let around = |schema: Value| match format {
+            Format::JsonWithSchema => [format!("{{\"schema\":{schema},\"payload\":{{"), "}}".to_owned()],
+            Format::Json | Format::Binary => ["{".to_owned(), "}".to_owned()],
+        };
+        let [before_key, end_key] = around(key_schema);
+        let source = json!({ "version": env!("CARGO_PKG_VERSION"), "connector": connector, "name": topic, "db": topic,
+            "schema": table.schema, "table": name });
+        Self {
+            format,
+            columns,
+            is_item,
+            fields: table.columns.iter().map(|(name, kind)| (format!("{}:", json!(name)), *kind)).collect(),
+            key: table.key.clone(),
+            around_key: [before_key, after_key + &end_key],
+            around_value: around(value_schema),
+            source: source.to_string().trim_end_matches('}').to_owned(),
+        }
+    }
+
+    /// Encodes the put or delete `row` into `key` and `value`, which it clears first. Returns the record's effect.
+    /// `now` is the current time. For a delete in the binary format, the caller sends no value.
+    pub(super) fn encode<'r>(
+        &self,
+        row: Row<'r>,
+        now: Micros,
+        key: &mut Vec<u8>,
+        value: &mut Vec<u8>,
+    ) -> Result<Effect<'r>> {
+        key.clear();
+        value.clear();
+        if self.format == Format::Binary {
+            [row.table.name.as_bytes(), &[0], row.key].iter().for_each(|part| key.extend_from_slice(part));
+            value.extend_from_slice(row.body);
+            return Ok(if row.op == Op::Put { Effect::Value } else { Effect::Delete });
+        }
+        let keys = self.columns.key(row.table, row.key)?;
+        let mut values =
+            if row.op == Op::Put { self.columns.values(row)? } else { vec![Value::Null; self.fields.len()] };
+        self.write_key(&keys, key).map_err(|_| Error::bug("cannot write the key of a record"))?;
+        for (index, key) in self.key.iter().zip(keys) {
+            values[*index] = key;
+        }
+        let (start, end) =
+            self.write_value(row, &values, now, value).map_err(|_| Error::bug("cannot write the value of a record"))?;
+        Ok(match row.op {
+            Op::Put if self.is_item => Effect::Item { prefix: &row.body[..convert::prefix(row.body)?.1], start, end },
+            Op::Put => Effect::Body(row.body),
+            _ => Effect::Delete,
+        })
+    }
+
+    fn write_key(&self, keys: &[Value], out: &mut Vec<u8>) -> std::io::Result<()> {
+        out.write_all(self.around_key[0].as_bytes())?;
+        self.write_fields(self.key.iter().copied().zip(keys), out)?;
+        out.write_all(self.around_key[1].as_bytes())
+    }
+
+    /// Appends Debezium's envelope for `row` to `out`. Returns the span that [`Self::write_fields`] returns.
+    fn write_value(&self, row: Row<'_>, values: &[Value], now: Micros, out: &mut Vec<u8>) -> std::io::Result<Span> {
+        // Only rows that were read from a store have no commit time.
+        let (op, begin, end) = match row.op {
+            Op::Put if row.at == 0 => ("r", "null,\"after\":{", "}"),
+            Op::Put if row.fresh => ("c", "null,\"after\":{", "}"),
+            Op::Put => ("u", "null,\"after\":{", "}"),
+            _ => ("d", "{", "},\"after\":null"),
+        };
+        append(out, [&self.around_value[0], "\"before\":", begin]);
+        let span = self.write_fields(values.iter().enumerate(), out)?;
+        let (at, snapshot) = (if row.at == 0 { now } else { row.at }, if op == "r" { "true" } else { "false" });
+        append(out, [end, ",\"source\":", &self.source, ",\"ts_ms\":"]);
+        serde_json::to_writer(&mut *out, &(at / 1_000))?;
+        append(out, [",\"snapshot\":\"", snapshot, "\"},\"op\":\"", op, "\",\"ts_ms\":"]);
+        serde_json::to_writer(&mut *out, &(now / 1_000))?;
+        append(out, [&self.around_value[1]]);
+        Ok(span)
+    }
+
+    /// Appends the columns to `out` as JSON fields. Returns the span in `out` of the last binary column's base64 text,
+    /// not counting key columns.
+    fn write_fields<'v>(
+        &self,
+        fields: impl Iterator<Item = (usize, &'v Value)>,
+        out: &mut Vec<u8>,
+    ) -> std::io::Result<Span> {
+        let mut span = (0, 0);
+        for (index, (column, value)) in fields.enumerate() {
+            let (name, kind) = &self.fields[column];
+            out.extend((index > 0).then_some(b','));
+            out.write_all(name.as_bytes())?;
+            match value {
+                // Base64 needs no escapes. Key columns are excluded, because their text may not be base64.
+                Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
+                    span = (out.len() + 1, out.len() + 1 + base64.len());
+                    append(out, ["\"", base64, "\""]);
+                }
+                value => serde_json::to_writer(&mut *out, value)?,
+            }
+        }
+        Ok(span)
+    }
+}
+
+/// Appends texts to `out`. `write!` would take several times as long.
+fn append<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
+    for text in texts {
+        out.extend_from_slice(text.as_bytes());
+    }
+}
+
+/// Returns Kafka Connect's schemas for the keys and the values of a table. `identifier` names the table in its keys.
+fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value, Value) {
+    let name = identifier.unwrap_or(topic);
+    let field = |name: &str, mut schema: Value, is_optional: bool| {
+        (schema["field"], schema["optional"]) = (name.into(), is_optional.into());
+        schema
+    };
+    let group = |name: String, fields: Vec<Value>| json!({ "type": "struct", "name": name, "fields": fields, "optional": false });
+    // A delete has only the key, so all other columns are optional.
+    let column = |at: usize| field(&table.columns[at].0, schema(table.columns[at].1), !table.key.contains(&at));
+    let table_field = identifier.map(|_| field(TABLE_FIELD, schema(Type::Text), false));
+    let key = group(format!("{name}.Key"), table.key.iter().copied().map(column).chain(table_field).collect());
+    let row = group(format!("{name}.Value"), (0..table.columns.len()).map(column).collect());
+    let texts = ["version", "connector", "name", "db", "schema", "table", "snapshot"];
+    let source = texts.map(|name| field(name, schema(Type::Text), false));
+    let source = source.into_iter().chain([field("ts_ms", schema(Type::Int64), false)]).collect();
+    let envelope = vec![
+        field("before", row.clone(), true),
+        field("after", row, true),
+        field("source", group("io.debezium.connector.driftless.Source".into(), source), false),
+        field("op", schema(Type::Text), false),
+        field("ts_ms", schema(Type::Int64), true),
+    ];
+    (key, group(format!("{name}.Envelope"), envelope))
+}
+
+fn schema(kind: Type) -> Value {
+    let named = |kind: &str, name: &str| json!({ "type": kind, "name": format!("io.debezium.{name}"), "version": 1 });
+    match kind {
+        Type::Boolean => json!({ "type": "boolean" }),
+        Type::Int16 => json!({ "type": "int16" }),
+        Type::Int32 => json!({ "type": "int32" }),
+        Type::Int64 => json!({ "type": "int64" }),
+        Type::Float => json!({ "type": "float" }),
+        Type::Double => json!({ "type": "double" }),
+        Type::Text => json!({ "type": "string" }),
+        Type::Bytes => json!({ "type": "bytes" }),
+        Type::Json => named("string", "data.Json"),
+        Type::Uuid => named("string", "data.Uuid"),
+        Type::Date => named("int32", "time.Date"),
+        Type::Time => named("int64", "time.MicroTime"),
+        Type::Timestamp => named("int64", "time.MicroTimestamp"),
+        Type::ZonedTimestamp => named("string", "time.ZonedTimestamp"),
+        Type::List(element) => {
+            let mut items = schema(*element);
+            items["optional"] = true.into();
+            json!({ "type": "array", "items": items })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::convert::columns::ItemColumns;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the key, the value and the header of the record for an item without expiry and revision.
+    fn record(format: Format, op: Op, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
+        let (table, columns) = (Arc::default(), Arc::new(ItemColumns(convert::item)));
+        let described = columns.describe(&table).unwrap();
+        let encoder = Encoder::new(format, columns, &described, true, ("etcd", "teleport"));
+        let body = if op == Op::Put { [&[0, 0], value].concat() } else { Vec::new() };
+        let row = Row { op, fresh: false, table: &table, key, body: &body, from: None, at: 5_000 };
+        let [mut keys, mut values, mut header] = [const { Vec::new() }; 3];
+        let effect = encoder.encode(row, 7_000, &mut keys, &mut values).unwrap();
+        Header { sequence: 300, table: 0, at: row.at, fresh: false, key, effect }.encode(&mut header).unwrap();
+        [keys, values, header]
+    }
+
+    #[test]
+    fn a_record_has_the_bytes_of_the_first_release() {
+        let [key, value, header] = record(Format::Json, Op::Put, b"/a", b"hi");
+        assert_eq!(key, br#"{"key":"/a"}"#);
+        assert_eq!(header, b"\x01\xfb\x2c\x01\x00\xfb\x10\x27\x00\x02/a\x02\x02\x00\x00\x2c\x30");
+        let source = json!({ "version": env!("CARGO_PKG_VERSION"), "connector": "etcd", "name": "teleport",
+            "db": "teleport", "schema": "", "table": "teleport", "ts_ms": 5, "snapshot": "false" });
+        let after = json!({ "key": "/a", "value": "aGk=", "expires": null, "revision": "" });
+        let envelope = json!({ "before": null, "after": after, "source": source, "op": "u", "ts_ms": 7 });
+        assert_eq!(serde_json::from_slice::<Value>(&value).unwrap(), envelope);
+    }
+
+    proptest! {
+        #[test]
+        fn every_format_restores_the_row(key: Vec<u8>, value: Vec<u8>) {
+            for ((_, format), op) in Format::NAMES.into_iter().flat_map(|format| [(format, Op::Put), (format, Op::Delete)]) {
+                let [_, written, header] = record(format, op, &key, &value);
+                let (header, mut scratch) = (Header::decode(&header).unwrap(), Vec::new());
+                let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
+                prop_assert_eq!((header.key, read), (&key[..], (op == Op::Put).then(|| value.clone())));
+            }
+        }
+
+        #[test]
+        fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
+            if let Ok(header) = Header::decode(&[&[VERSION], &header[..]].concat()) {
+                drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
+            }
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! This process's membership in the consumer group. The group assigns each partition to one applier.
+//!
+//! The member reads no records. Each stream has its own consumer, which starts at the destination's checkpoint.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use driftless_core::error::Result;
+use driftless_core::model::Assignment;
+use driftless_core::timing::Timing;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance};
+use rdkafka::{Offset, TopicPartitionList};
+use tokio::sync::watch;
+
+use super::client::{self, Context};
+use super::lock;
+use super::topic::Topic;
+
+/// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
+/// rebalance with its next heartbeat.
+const PROPERTIES: &[(&str, &str)] = &[
+    ("partition.assignment.strategy", "cooperative-sticky"),
+    ("session.timeout.ms", "6000"),
+    ("heartbeat.interval.ms", "1000"),
+    ("queued.max.messages.kbytes", "1"),
+];
+
+/// A member of a consumer group.
+pub(super) struct Group {
+    /// The assignment of each partition.
+    assignments: Vec<watch::Sender<Assignment>>,
+    /// The applied offsets that the group does not know yet, by partition.
+    applied: Mutex<BTreeMap<u16, i64>>,
+    /// Becomes true when the group knows that this member has left.
+    has_left: watch::Sender<bool>,
+    timing: Timing,
+}
+
+/// The data for the callbacks of a rebalance.
+struct Member {
+    group: Arc<Group>,
+    /// The text `join consumer group …`, with which error messages name the failed operation.
+    attempt: String,
+}
+
+impl ConsumerContext for Context<Member> {
+    fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        let Rebalance::Revoke(revoked) = rebalance else { return };
+        if consumer.assignment_lost() {
+            let why = format!("cannot {}: its coordinator has not answered", self.data.attempt);
+            self.data.group.assign(|_, _| Some(Assignment::Unknown(why.clone())));
+        } else {
+            self.data.group.assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
+        }
+    }
+
+    fn post_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        let (Rebalance::Assign(_), Ok(ours)) = (rebalance, consumer.assignment()) else { return };
+        // A failed pause is harmless: the member discards the records that it receives.
+        drop(consumer.pause(&ours));
+        let numbers: Vec<i32> = ours.elements().iter().map(|one| one.partition()).collect();
+        tracing::info!(partitions = ?numbers, "the consumer group has assigned partitions to this process");
+        self.data.group.assign(|index, _| Some(if has(&ours, index) { Assignment::Ours } else { Assignment::Theirs }));
+    }
+}
+
+fn has(list: &TopicPartitionList, index: usize) -> bool {
+    list.elements().iter().any(|one| usize::try_from(one.partition()) == Ok(index))
+}
+
+impl Group {
+    /// Joins the group of `topic`, on a thread that runs until [`Group::leave`].
+    pub(super) fn join(topic: &Topic) -> Result<Arc<Self>> {
+        let (name, options) = (topic.cluster.group(), &topic.options);
+        let attempt = format!("join consumer group {name} at {}", options.connection.brokers);
+        let waits = || watch::Sender::new(Assignment::Unknown(format!("waiting for consumer group {name}")));
+        let assignments = (0..options.partitions).map(|_| waits()).collect();
+        let group = Arc::new(Self {
+            assignments,
+            applied: Mutex::default(),
+            has_left: watch::Sender::new(false),
+            timing: *topic.timing(),
+        });
+        let context = Context::new(Member { group: Arc::clone(&group), attempt: attempt.clone() });
+        let consumer = options.connection.consumer(&name, PROPERTIES, context)?;
+        consumer.subscribe(&[&options.topic]).map_err(|error| consumer.context().fault(&attempt, &error))?;
+        let (member, topic) = (Arc::clone(&group), options.topic.clone());
+        drop(client::blocking(move || {
+            member.serve(&consumer, &topic);
+            drop(consumer);
+            member.has_left.send_replace(true);
+            Ok(())
+        }));
+        Ok(group)
+    }
+
+    fn serve(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
+        let (context, mut committed, mut logged) = (consumer.context(), Instant::now(), String::new());
+        while self.assignments.iter().all(|one| *one.borrow() != Assignment::Left) {
+            if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
+                && client::is_refusal(client::code(&error))
+            {
+                let why = context.fault(&context.data.attempt, &error).to_string();
+                self.assign(|_, old| matches!(old, Assignment::Unknown(_)).then(|| Assignment::Unknown(why.clone())));
+                if logged != why {
+                    tracing::error!("{why}");
+                    logged = why;
+                }
+            }
+            if committed.elapsed() > self.timing.periods.offsets {
+                committed = Instant::now();
+                self.commit(consumer, topic);
+            }
+        }
+    }
+
+    /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
+    fn commit(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
+        let mut list = TopicPartitionList::new();
+        for (index, offset) in std::mem::take(&mut *lock(&self.applied)) {
+            drop(list.add_partition_offset(topic, index.into(), Offset::Offset(offset)));
+        }
+        if list.count() > 0 {
+            drop(consumer.commit(&list, CommitMode::Async));
+        }
+    }
+
+    /// Updates the assignments. `new` gets each partition's number and current assignment. It returns the new
+    /// assignment, or `None` to keep the current one.
+    fn assign(&self, new: impl Fn(usize, &Assignment) -> Option<Assignment>) {
+        for (index, assignment) in self.assignments.iter().enumerate() {
+            assignment.send_if_modified(|old| {
+                let changed = new(index, old).filter(|new| new != old && *old != Assignment::Left);
+                changed.map(|new| *old = new).is_some()
+            });
+        }
+    }
+
+    /// Returns the assignment of a partition.
+    pub(super) fn assignment(&self, index: u16) -> watch::Receiver<Assignment> {
+        self.assignments[usize::from(index)].subscribe()
+    }
+
+    /// Notes that the destination has all records of a partition before `offset`.
+    pub(super) fn applied(&self, index: u16, offset: i64) {
+        lock(&self.applied).insert(index, offset);
+    }
+
+    /// Leaves the group.
+    pub(super) async fn leave(&self) {
+        self.assign(|_, _| Some(Assignment::Left));
+        drop(
+            tokio::time::timeout(self.timing.limits.leave, self.has_left.subscribe().wait_for(|has_left| *has_left))
+                .await,
+        );
+    }
+}

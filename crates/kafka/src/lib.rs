@@ -1,0 +1,60 @@
+//! Kafka as a destination and as a source. One pipeline, the *capture*, writes a source's changes into a topic. Any
+//! number of processes, the *appliers*, copy the topic to their destinations.
+//!
+//! The topic is compacted, so it holds the newest record of every key. A second topic, `<topic>.driftless`, holds the
+//! capture's *state*: its claim, its checkpoint, and the end of each partition. One transaction writes both.
+//!
+//! | file | what |
+//! |---|---|
+//! | `settings`, `endpoint` | reads the configuration; opens a side |
+//! | `client` | creates the clients of librdkafka, and translates their errors |
+//! | `admin` | creates topics, and checks their settings |
+//! | `state` | the capture's state, and positions; pure |
+//! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
+//! | `reader`, `topic` | reads partitions up to an offset; reads the newest state |
+//! | `index`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
+//! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
+//! | `source`, `group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
+//!
+//! Decision 0025 says why it is built this way.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+
+mod admin;
+mod client;
+mod convert;
+mod endpoint;
+mod format;
+mod group;
+mod index;
+mod reader;
+mod settings;
+mod sink;
+mod source;
+mod state;
+mod store;
+mod topic;
+mod writer;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("kafka");
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &[],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::Kafka)),
+    // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
+    raw: None,
+    events: None,
+};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,250 @@
+//! The control side of the capture: claims a topic, and reads and removes the stream's record.
+//!
+//! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
+//! previous producer: Kafka ends its open transaction, and refuses its later transactions.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use driftless_core::convert::columns::Columns;
+use driftless_core::error::{Error, Result};
+use driftless_core::failpoint;
+use driftless_core::ledger::{self, Takeover};
+use driftless_core::model::{
+    Backend, Claim, Finding, LaneRecord, Layout, Micros, Position, StreamId, StreamMark, StreamRecord, Table,
+};
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::source::Fut;
+use tokio::runtime::Handle;
+
+use super::admin::{self, Admin};
+use super::index::Index;
+use super::lock;
+use super::state::{self, LogPosition, State, Stream, TableId};
+use super::topic::{Metadata, Topic};
+use super::writer::{KafkaWriter, Transactions};
+
+/// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
+/// round trips.
+const MAX_CHANGES: usize = 65_536;
+const MAX_BYTES: usize = 32 << 20;
+
+/// What the capture knows about its source. The sink, its store and its writer share it.
+pub(super) struct Catalog {
+    /// The backend of the source.
+    pub(super) backend: Backend,
+    pub(super) layout: Layout,
+    pub(super) columns: Arc<dyn Columns>,
+    /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
+    pub(super) prepared: Mutex<Option<Vec<Arc<Table>>>>,
+    /// The capture's lag, and the time up to which the topic is complete.
+    pub(super) progress: Mutex<Option<(Duration, Micros)>>,
+}
+
+impl Catalog {
+    /// Returns the id of `table`.
+    pub(super) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
+        match self.layout {
+            Layout::Teleport => Ok(0),
+            Layout::Raw => Ok(state::table_id(&table.name, &self.columns.describe(table)?.signature)),
+        }
+    }
+}
+
+/// Returns the value of [`State::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
+pub(super) fn contents(layout: Layout, backend: Backend) -> String {
+    if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
+}
+
+/// A topic that receives a stream.
+#[derive(Clone)]
+pub(super) struct KafkaSink {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: Arc<Index>,
+    pub(super) catalog: Arc<Catalog>,
+    /// Memory budget of the pipeline, in bytes.
+    pub(super) memory: usize,
+}
+
+impl KafkaSink {
+    /// Runs `work`, which blocks, on a thread of its own.
+    fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self, Handle) -> Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let (sink, runtime) = (self.clone(), Handle::current());
+        self.topic.run(move |_| work(&sink, runtime))
+    }
+
+    /// Checks that `claim` may take the topic, but fences no producer. Returns what it has checked.
+    fn admit(&self, claim: &Claim) -> Result<Metadata> {
+        let metadata = self.topic.read()?;
+        if let Some(state) = &metadata.state {
+            let ours = contents(self.catalog.layout, self.catalog.backend);
+            let topic = &self.topic.options.topic;
+            // A topic stores the record of one stream, so not even slices of one pipeline can share it.
+            if let Some(writer) = &state.stream {
+                ledger::refuse_neighbour(claim, &format!("topic {topic}"), &writer.name)?;
+            }
+            if state.contents != ours {
+                return Err(Error::config(format!(
+                    "cannot {claim}: topic {topic} holds `{}`, not `{ours}`; choose another topic",
+                    state.contents
+                )));
+            }
+        }
+        let record = metadata.record(&claim.stream)?;
+        // An earlier claim of this process may have lost its response, and become visible only now.
+        let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
+        let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
+        Takeover::of(&claim, record.as_ref().map(|record| (record, 0)), false)?;
+        Ok(metadata)
+    }
+
+    fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
+        let admin = Admin::new(&self.topic, runtime)?;
+        let admitted = self.admit(claim)?;
+        admin.check(admitted.state.as_deref())?;
+        let found = admin.create()?;
+        failpoint::reach("kafka-claim-admitted");
+        let transactions = Transactions::begin(&self.topic, found.max_record, self.memory)?;
+        // The previous owner is fenced now, so continue even if it has committed since `admit`.
+        let mut state = self.topic.read()?.state.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let before = state.record(&claim.stream)?;
+        let previous = admitted.record(&claim.stream)?.map(|record| record.owner);
+        if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
+            return Err(Error::fenced(format!("cannot {claim}: another process has claimed it")));
+        }
+        let mut lane = before.as_ref().and_then(|before| before.lanes.first().cloned()).unwrap_or_default();
+        lane.epoch += 1;
+        if self.renew_lineage(&mut state)? && !lane.checkpoint.is_empty() {
+            lane.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+        }
+        state.stream = Some(Stream {
+            name: claim.stream.to_string(),
+            owner: claim.owner.0.clone(),
+            layout: claim.scope.layout.clone(),
+            extent: claim.scope.extent.clone(),
+            foreign: claim.foreign || before.is_some_and(|before| before.foreign),
+            epoch: lane.epoch,
+            ..Stream::default()
+        });
+        state.advance(lane.number, &lane.checkpoint);
+        transactions.write_state(&state)?;
+        self.index.note_committed(&state.ends);
+        self.wait_until_visible(&claim.stream, lane.epoch)?;
+        Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane))))
+    }
+
+    /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
+    /// process made this claim.
+    fn wait_until_visible(&self, stream: &StreamId, epoch: u64) -> Result<()> {
+        let begun = Instant::now();
+        while begun.elapsed() < self.topic.timing().limits.broker {
+            let record = self.topic.read()?.record(stream)?;
+            if record.is_some_and(|record| record.lanes.iter().all(|lane| lane.epoch >= epoch)) {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Err(Error::transient("Kafka does not show the new claim yet").during(self.topic.attempt("claim")))
+    }
+
+    /// Chooses a new [`State::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
+    /// appliers resync. Returns whether the lineage changed.
+    fn renew_lineage(&self, state: &mut State) -> Result<bool> {
+        let options = &self.topic.options;
+        let offsets =
+            (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
+        let offsets = offsets.collect::<Result<Vec<_>>>()?;
+        let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
+        if state.identity.is_empty() {
+            (state.format, state.identity) = (StreamRecord::FORMAT, new_name());
+            state.contents = contents(self.catalog.layout, self.catalog.backend);
+        } else if offsets.iter().enumerate().any(|(index, offsets)| state.has_lost(index, *offsets)) {
+            let topic = options.topic.as_str();
+            tracing::warn!(topic, "the topic has lost records; driftless writes the missing rows again");
+        } else {
+            return Ok(false);
+        }
+        let sequence = |index: usize| state.ends.get(index).map_or(0, |end| end.sequence);
+        let ends = offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { sequence: sequence(at), offset });
+        state.ends = ends.collect();
+        (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
+        Ok(true)
+    }
+
+    /// Removes the stream's record. The rest of the state stays, so appliers can still read the topic, and
+    /// their lag grows.
+    fn release(&self, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+        let unclaimed = || {
+            let metadata = self.topic.read()?;
+            let Some(now) = metadata.record(stream)? else { return Ok(None) };
+            ledger::refuse_if_claimed(stream, seen, &now).map(|()| metadata.state)
+        };
+        if unclaimed()?.is_none() {
+            return Ok(());
+        }
+        let transactions = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
+        let Some(state) = unclaimed()? else { return Ok(()) };
+        transactions.write_state(&State { stream: None, ..Arc::unwrap_or_clone(state) })
+    }
+}
+
+impl Sink for KafkaSink {
+    // This sink needs no heartbeats. A commit is slow only if the brokers are down, and then no standby can take over.
+    driftless_core::without!(attach_source, heartbeat, settle);
+
+    fn limits(&self) -> Limits {
+        let bytes = (self.memory / 8).clamp(64 << 10, MAX_BYTES);
+        Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }
+    }
+
+    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+        Box::pin(async { self.topic.run(|topic| topic.read()).await?.record(stream) })
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        let claim = claim.clone();
+        self.run(move |sink, runtime| sink.take(&claim, runtime))
+    }
+
+    /// Only remembers the tables. The next commit writes them to the topic's state.
+    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
+        // Ignore an empty list: it may only mean that the source does not answer.
+        if self.catalog.layout == Layout::Raw && !tables.is_empty() {
+            lock(&self.catalog.prepared).replace(tables.to_vec());
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn preflight<'a>(&'a self, claim: &'a Claim, _: &'a [Arc<Table>], _: bool) -> Fut<'a, Vec<Finding>> {
+        let claim = claim.clone();
+        self.run(move |sink, runtime| {
+            let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
+            if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
+                return Ok(admin::unused_partitions(topic, found.partitions).into_iter().collect());
+            }
+            let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());
+            Ok(vec![Finding::note(format!("`run` creates topic {name} with {count} partitions, and topic {state}"))])
+        })
+    }
+
+    /// Returns the tables that were altered. They need a resync, because their rows in the topic have the old columns.
+    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+        Box::pin(async move {
+            let Some(state) = self.topic.run(|topic| topic.read()).await?.state else { return Ok(Vec::new()) };
+            let mut lost = Vec::new();
+            for table in tables {
+                let id = self.catalog.id(table)?;
+                lost.extend(state.tables.get(&table.name).filter(|old| **old != id).map(|_| table.name.clone()));
+            }
+            Ok(lost)
+        })
+    }
+
+    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+        let (stream, seen) = (stream.clone(), seen.clone());
+        self.run(move |sink, _| sink.release(&stream, &seen))
+    }
+}

@@ -1,0 +1,287 @@
+//! One partition of a topic as a source.
+//!
+//! The head comes from the capture's state. The tail checks the number of each record, so it finds every gap: records
+//! that retention has deleted, and changes or deletes that compaction has removed.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use rdkafka::Message as _;
+use rdkafka::message::BorrowedMessage;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::format::Effect;
+use super::index::Index;
+use super::reader::{self, Reader, Step};
+use super::state::{LogPosition, State, TableId};
+use super::topic::{Metadata, Topic};
+use super::{admin, client, lock, store};
+
+/// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// LIMIT: the most changes in a batch. The batch's byte limit does not count the position stored with each change.
+const MAX_CHANGES: usize = 4_096;
+
+/// One partition of a topic. All methods block.
+pub(super) struct Partition {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: u16,
+    /// What the topic must hold for this destination, such as `teleport`; see [`State::contents`].
+    pub(super) contents: String,
+}
+
+impl Partition {
+    /// Reads the capture's state.
+    ///
+    /// # Errors
+    /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
+    pub(super) fn state(&self) -> Result<Arc<State>> {
+        let Some(state) = self.topic.read()?.state else {
+            let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
+            return Err(Error::transient(what).during(self.topic.attempt("apply")));
+        };
+        admin::refuse_other_partitions(&self.topic, &state)?;
+        if state.contents != self.contents {
+            let what = format!(
+                "it holds `{}`, but this pipeline needs `{}`; set the same `layout` as in the capture; with `raw`, \
+                 `dst` must also have the type of the capture's source",
+                state.contents, self.contents
+            );
+            return Err(Error::config(what).during(self.topic.attempt("apply")));
+        }
+        Ok(state)
+    }
+
+    /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
+    /// remove the missing rows from the destination.
+    pub(super) fn complete_state(&self) -> Result<Arc<State>> {
+        let state = self.state()?;
+        self.refuse_incomplete(&state).map(|()| state)
+    }
+
+    /// Fails if the capture is still copying, or if the partition has lost records.
+    pub(super) fn refuse_incomplete(&self, state: &State) -> Result<()> {
+        let topic = &self.topic;
+        let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
+        let why = match state.is_whole {
+            true if first <= state.starts[usize::from(self.index)] => return Ok(()),
+            true => "the topic has lost records; driftless waits until the capture has written them again",
+            false => "its capture has not finished copying the source; driftless waits for that",
+        };
+        Err(Error::transient(why).during(topic.attempt("apply")))
+    }
+
+    fn end(&self, state: &State) -> Checkpoint {
+        [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
+    }
+}
+
+/// Implements [`Source`] for one partition of a topic.
+pub(super) struct KafkaSource {
+    pub(super) partition: Arc<Partition>,
+    pub(super) index: Arc<Index>,
+    /// Bytes that the tail may read ahead.
+    pub(super) prefetch: usize,
+}
+
+impl Source for KafkaSource {
+    driftless_core::without!(repin, kept, keep, is_near_limit);
+
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
+        client::blocking(move || {
+            index.drop_if_idle();
+            Ok(partition.end(&*partition.state()?))
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        let partition = Arc::clone(&self.partition);
+        client::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        let (partition, from, prefetch) = (Arc::clone(&self.partition), from.clone(), self.prefetch);
+        Box::pin(async move {
+            let (mut follower, mut reader) =
+                client::blocking(move || Follower::open(partition, &from, prefetch)).await?;
+            let (pool, runtime, (out, batches)) = (pool.clone(), Handle::current(), mpsc::channel(1));
+            let thread = client::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
+            Ok(Box::new(KafkaTail { partition: Arc::clone(&self.partition), batches, thread }) as Box<dyn Tail>)
+        })
+    }
+
+    fn problem(&self) -> Option<String> {
+        let topic = &self.partition.topic;
+        let what =
+            || format!("the capture of topic {} is resyncing, so the topic may lack changes", topic.options.topic);
+        topic.cached().state.filter(|state| !state.is_whole).map(|_| what())
+    }
+}
+
+/// Turns the records of a partition into batches. All methods block.
+struct Follower {
+    partition: Arc<Partition>,
+    id: PartitionId,
+    metadata: Metadata,
+    /// The names of the tables that the destination is prepared for.
+    prepared: HashSet<String>,
+    /// The point after the last record that was read.
+    log_position: LogPosition,
+    /// The position after the last batch.
+    sent: Position,
+    /// How many of the next changes the destination already has.
+    skip: u64,
+    /// Caches the last result of [`Follower::table`]: a table's id, and the table's index in the current batch.
+    table: Option<(TableId, u16)>,
+    scratch: Vec<u8>,
+    /// Whether the follower has reported a record of another program.
+    has_warned: bool,
+}
+
+impl Follower {
+    fn open(partition: Arc<Partition>, from: &Checkpoint, prefetch: usize) -> Result<(Self, Reader)> {
+        let (topic, state) = (&partition.topic, partition.state()?);
+        let id = state.partition(partition.index);
+        let sent = from.get(&id).clone();
+        let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
+        let mut metadata = topic.cached();
+        let prepared = store::tables(topic, &mut metadata)?.iter().map(|table| table.name.clone()).collect();
+        let start = [(i32::from(partition.index), log_position.offset)];
+        let reader = Reader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
+        let (skip, table, scratch, has_warned) = (sent.ordinal(), None, Vec::new(), false);
+        Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, has_warned }, reader))
+    }
+
+    /// Sends batches to `out` until its receiver is gone.
+    fn run(&mut self, reader: &mut Reader, pool: &Pool, runtime: &Handle, out: &mpsc::Sender<Batch>) -> Result<()> {
+        loop {
+            let take = async {
+                tokio::select! {
+                    batch = pool.take() => Some(batch),
+                    () = out.closed() => None,
+                }
+            };
+            let Some(mut batch) = runtime.block_on(take) else { return Ok(()) };
+            batch.begin(&self.id, self.sent.clone(), Steps::Ordinal);
+            self.table = None;
+            while batch.marks().is_empty() && !out.is_closed() {
+                self.wait(reader, &mut batch)?;
+            }
+            let mut step = Ok(Step::Record);
+            while matches!(step, Ok(Step::Record)) && batch.bytes() < pool.batch_bytes() && batch.len() < MAX_CHANGES {
+                step = reader.step(Duration::ZERO, &[], |record| self.add(record, &mut batch));
+            }
+            self.sent = batch.upto().clone();
+            if out.blocking_send(batch).is_err() {
+                return Ok(());
+            }
+            step?;
+        }
+    }
+
+    /// Waits a moment for a record, and adds it to `batch`. Fails if Kafka has removed the next record.
+    fn wait(&mut self, reader: &mut Reader, batch: &mut Batch) -> Result<()> {
+        let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
+        // The engine asks for the head every second, which keeps this state fresh.
+        let state = topic.cached().state;
+        if state.as_ref().is_some_and(|state| state.partition(index) != self.id) {
+            return Err(replaced(&topic));
+        }
+        let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
+        let target = end.filter(|end| end.sequence > self.log_position.sequence).map(|end| (index.into(), end.offset));
+        match reader.step(POLL_TIMEOUT, target.as_slice(), |record| self.add(record, batch))? {
+            Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
+            _ => Ok(()),
+        }
+    }
+
+    fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut Batch) -> Result<()> {
+        let Some(header) = reader::header(record)? else {
+            if !std::mem::replace(&mut self.has_warned, true) {
+                let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+                let what = "skipping records of another program; revoke its permission to write to the topic";
+                tracing::warn!(topic, partition, offset, "{what}");
+            }
+            return Ok(());
+        };
+        if header.sequence != self.log_position.sequence + 1 {
+            return Err(self.removed());
+        }
+        if header.effect == Effect::Tombstone {
+            // Skip the tombstone: the previous record has already deleted the key.
+        } else if self.skip > 0 {
+            self.skip -= 1;
+        } else {
+            let table = self.table(header.table, batch)?;
+            match header.body(record.payload().unwrap_or_default(), &mut self.scratch)? {
+                Some(body) => batch.push(Op::Put, header.fresh, table, header.key, body, header.at),
+                None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
+            }
+        }
+        self.log_position = LogPosition { sequence: header.sequence, offset: record.offset() + 1 };
+        if self.skip == 0 {
+            batch.mark(self.log_position.position());
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the table `id` in `batch`.
+    fn table(&mut self, id: TableId, batch: &mut Batch) -> Result<u16> {
+        if let Some((_, number)) = self.table.filter(|(last, _)| *last == id) {
+            return Ok(number);
+        }
+        let table = self.partition.topic.table(&mut self.metadata, id)?;
+        if !self.prepared.contains(&table.name) {
+            return Err(Error::position_lost(format!("the capture has added or dropped table {}", table.name)));
+        }
+        Ok(self.table.insert((id, batch.table(&table))).1)
+    }
+
+    fn removed(&self) -> Error {
+        let next = self.log_position.sequence + 1;
+        Error::position_lost(format!("Kafka has removed change {next} of the partition before driftless applied it"))
+    }
+}
+
+fn replaced(topic: &Topic) -> Error {
+    Error::position_lost("the topic has lost records, or was created again").during(topic.attempt("apply"))
+}
+
+/// Receives the batches of a [`Follower`].
+struct KafkaTail {
+    partition: Arc<Partition>,
+    batches: mpsc::Receiver<Batch>,
+    /// The result of the follower's thread.
+    thread: Fut<'static, ()>,
+}
+
+impl Tail for KafkaTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async {
+            if let Some(batch) = self.batches.recv().await {
+                return Ok(batch);
+            }
+            let ended = (&mut self.thread).await;
+            let again = || Error::bug("cannot follow a topic: the thread that reads it has ended");
+            self.thread = Box::pin(async move { Err(again()) });
+            Err(ended.err().unwrap_or_else(again))
+        })
+    }
+
+    /// Reports the applied offset to the consumer group, so that monitoring tools can show the group's lag. driftless
+    /// never reads that offset back.
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+        let log_position = upto.iter().find_map(|(_, position)| LogPosition::of(position));
+        if let (Some(group), Some(log_position)) = (&*lock(&self.partition.topic.group), log_position) {
+            group.applied(self.partition.index, log_position.offset);
+        }
+        Box::pin(async { Ok(()) })
+    }
+}

@@ -1,0 +1,207 @@
+//! The capture's state, which every transaction writes into `<topic>.driftless`, and the positions of a topic. Pure.
+//!
+//! The capture numbers the records of each partition consecutively. So if a number is missing, a reader knows that
+//! compaction or retention has removed a record. Offsets cannot show that, because transactions skip offsets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{
+    Checkpoint, LaneRecord, Micros, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord, Table,
+    WalkId,
+};
+use serde::{Deserialize, Serialize};
+
+/// The key of the record that holds the [`State`].
+pub(super) const STATE: &str = "state";
+/// The key prefix of a record that describes a table. The table's id follows the prefix.
+pub(super) const TABLE: &str = "table/";
+
+/// LIMIT: driftless counts the age of [`State::complete`] as lag only above this many microseconds. The margin keeps
+/// clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
+const MAX_SILENCE: Micros = 10_000_000;
+
+/// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
+pub(super) type TableId = u64;
+
+/// A point between two records of a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LogPosition {
+    /// Number of the last record before this point; 0 if there is none.
+    pub(super) sequence: u64,
+    /// The offset that follows the last record before this point.
+    pub(super) offset: i64,
+}
+
+impl LogPosition {
+    /// Encodes this point as a [`Position`].
+    pub(super) fn position(self) -> Position {
+        Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
+    }
+
+    /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
+    pub(super) fn of(position: &Position) -> Option<Self> {
+        let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
+        Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
+    }
+}
+
+/// The capture's state: what it has written, and which process owns the topic.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct State {
+    /// Version of this format.
+    pub(super) format: u32,
+    /// The identity of the topic, which the first claim chooses.
+    pub(super) identity: String,
+    /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
+    pub(super) lineage: String,
+    /// What the records hold: `teleport`, or `raw <backend>`.
+    pub(super) contents: String,
+    /// The end of each partition.
+    pub(super) ends: Vec<LogPosition>,
+    /// The first offset of each partition at the time when the capture chose `lineage`. If a partition begins at a
+    /// higher offset now, records were deleted.
+    pub(super) starts: Vec<i64>,
+    /// The id of each raw table that the capture covers, by its name.
+    pub(super) tables: BTreeMap<String, TableId>,
+    /// Whether the topic holds every row of the source.
+    pub(super) is_whole: bool,
+    /// The time up to which the topic has every change of the source.
+    pub(super) complete: Option<Micros>,
+    /// The capture's lag in milliseconds.
+    pub(super) lag_ms: u64,
+    /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
+    pub(super) heartbeats: BTreeMap<String, String>,
+    /// The stream that writes the topic; `None` after `forget`.
+    pub(super) stream: Option<Stream>,
+}
+
+/// The record of the stream that writes a topic. Such a stream has exactly one lane.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Stream {
+    pub(super) name: String,
+    pub(super) owner: String,
+    pub(super) layout: String,
+    pub(super) extent: String,
+    pub(super) foreign: bool,
+    pub(super) epoch: u64,
+    pub(super) number: u64,
+    pub(super) checkpoint: BTreeMap<String, String>,
+}
+
+impl State {
+    /// Decodes the value of the record [`STATE`].
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
+        let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
+        if state.format > StreamRecord::FORMAT {
+            return Err(Error::config("a newer driftless has written the capture's state; use that version"));
+        }
+        if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
+    }
+
+    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
+    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+        let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
+        let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
+        let checkpoint = positions.collect::<Result<_>>()?;
+        Ok(Some(StreamRecord {
+            format: self.format,
+            owner: Owner(own.owner.clone()),
+            scope: Scope { layout: own.layout.clone(), extent: own.extent.clone(), lanes: 1 },
+            foreign: own.foreign,
+            lanes: vec![LaneRecord { epoch: own.epoch, number: own.number, heartbeat: 0, checkpoint }],
+        }))
+    }
+
+    /// Records the stream's last commit.
+    pub(super) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
+        let Some(stream) = &mut self.stream else { return };
+        stream.number = number;
+        stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
+        let has = |is_match: fn(StreamMark<'_>) -> bool| {
+            checkpoint.marks().any(|(mark, at)| is_match(mark) && *at == Position::End)
+        };
+        self.is_whole = has(|mark| matches!(mark, StreamMark::Settled(_) | StreamMark::Walk(WalkId::Clone(_))))
+            && !has(|mark| mark == StreamMark::Replaced);
+    }
+
+    /// Returns the name of a partition in checkpoints.
+    pub(super) fn partition(&self, index: u16) -> PartitionId {
+        PartitionId::new(format!("kafka/{}/{index}", self.lineage))
+    }
+
+    /// Returns whether partition `index` has lost records, other than by compaction. `first` and `next` are its
+    /// current first offset and end offset.
+    pub(super) fn has_lost(&self, index: usize, (first, next): (i64, i64)) -> bool {
+        self.starts.get(index).is_some_and(|start| first > *start)
+            || self.ends.get(index).is_some_and(|end| next < end.offset)
+    }
+
+    /// Returns how far the topic is behind the capture's source at the time `now`.
+    pub(super) fn delay(&self, now: Micros) -> Duration {
+        let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > MAX_SILENCE);
+        Duration::from_micros(silence.unwrap_or(0).unsigned_abs()).max(Duration::from_millis(self.lag_ms))
+    }
+}
+
+/// Returns the id of the raw table `name` whose bodies have the layout `signature`.
+pub(super) fn table_id(name: &str, signature: &str) -> TableId {
+    let hash = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, format!("{name}\0{signature}").as_bytes());
+    // Programs that read JSON keep only 53 bits of a number.
+    (hash.as_u64_pair().1 & ((1 << 53) - 1)).max(1)
+}
+
+/// Returns the value of the record that holds `table`.
+pub(super) fn encode_table(table: &Table) -> String {
+    serde_json::json!({ "name": table.name, "shape": STANDARD.encode(&table.shape) }).to_string()
+}
+
+/// Decodes what [`encode_table`] has returned.
+pub(super) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
+    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| broken())?;
+    let shape = value["shape"].as_str().and_then(|shape| STANDARD.decode(shape).ok());
+    let (name, shape) = value["name"].as_str().zip(shape).ok_or_else(broken)?;
+    Ok(Arc::new(Table { name: name.to_owned(), shape }))
+}
+
+fn broken() -> Error {
+    Error::corrupt("another program has written to the capture's state topic; capture into a new topic")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_sort_in_the_order_of_the_partition() {
+        let places = [(0, 0), (9, 20), (10, 21), (10_000_000_000, 30_000_000_000)];
+        let places = places.map(|(sequence, offset)| LogPosition { sequence, offset });
+        assert!(places.map(LogPosition::position).is_sorted());
+        assert_eq!(places.map(|place| LogPosition::of(&place.position().plus(3))), places.map(Some));
+        assert_eq!(LogPosition::of(&Position::Start), None);
+    }
+
+    #[test]
+    fn a_topic_is_whole_only_while_the_capture_is_consistent() {
+        let is_whole = |marks: &[StreamMark<'_>]| {
+            let mut state = State { stream: Some(Stream::default()), is_whole: true, ..State::default() };
+            state.advance(1, &marks.iter().map(|mark| (mark.id(), Position::End)).collect());
+            state.is_whole
+        };
+        assert!(is_whole(&[StreamMark::Settled(2)]) && is_whole(&[StreamMark::Walk(WalkId::Clone(1))]));
+        assert!(!is_whole(&[StreamMark::Loaded]) && !is_whole(&[StreamMark::Settled(2), StreamMark::Replaced]));
+    }
+
+    #[test]
+    fn a_silent_capture_adds_its_silence_to_the_lag() {
+        let state = State { complete: Some(1_000_000), lag_ms: 700, ..State::default() };
+        assert_eq!(state.delay(4_000_000), Duration::from_millis(700));
+        assert_eq!(state.delay(61_000_000), Duration::from_secs(60));
+    }
+}

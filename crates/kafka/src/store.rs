@@ -1,0 +1,217 @@
+//! The current rows of a topic: of one partition for an applier, and of all partitions for the capture.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Layout, Op, Position, Table};
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Stamp, Store};
+
+use super::index::Index;
+use super::sink::Catalog;
+use super::source::Partition;
+use super::state::{State, TableId};
+use super::topic::{Metadata, Topic};
+
+/// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
+/// rows.
+const RANGE_SUFFIX: &str = "..";
+
+/// Whether a pipeline reads the topic or writes it.
+#[derive(Clone)]
+pub(super) enum Role {
+    /// An applier, which reads one partition.
+    Applier(Arc<Partition>),
+    /// The capture, which compares the topic with its source.
+    Capture(Arc<Catalog>),
+}
+
+/// Reads the rows of a topic.
+pub(super) struct KafkaStore {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: Arc<Index>,
+    pub(super) role: Role,
+}
+
+/// Returns the tables that the capture covers.
+pub(super) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
+    let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
+        (Layout::Teleport, _) => vec![0],
+        (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
+    };
+    ids.into_iter().map(|id| topic.table(metadata, id)).collect()
+}
+
+impl Role {
+    /// Reads the capture's state. For an applier, fails like [`Partition::state`].
+    pub(super) fn state(&self, topic: &Topic) -> Result<Option<Arc<State>>> {
+        if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
+    }
+
+    /// Returns the current id of `table`. A row with another id was written before the table was altered.
+    fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
+        match self {
+            Self::Capture(catalog) => catalog.id(table),
+            Self::Applier(_) if topic.options.layout == Layout::Teleport => Ok(0),
+            Self::Applier(_) => {
+                let tables = topic.cached().tables;
+                tables.iter().find(|(_, other)| *other == table).map(|(id, _)| *id).ok_or_else(|| altered(table))
+            }
+        }
+    }
+
+    /// Fails if an applier reads a topic that lacks rows. A resync from such a topic would remove those rows from the
+    /// destination.
+    fn refuse_incomplete(&self) -> Result<()> {
+        if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
+    }
+
+    /// Call this for a row that was written before `table` was altered. Fails for an applier, but not for the capture.
+    fn refuse_other_shape(&self, table: &Table) -> Result<()> {
+        if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
+    }
+}
+
+fn altered(table: &Table) -> Error {
+    let name = &table.name;
+    Error::transient(format!(
+        "cannot read table {name}: it was altered, and the capture is still rewriting the table's rows to the topic"
+    ))
+}
+
+impl Store for KafkaStore {
+    // Each read first catches up with the topic.
+    driftless_core::without!(visible, frozen);
+
+    fn begin(&self) -> Fut<'_, ()> {
+        let role = self.role.clone();
+        self.topic.run(move |_| role.refuse_incomplete())
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        let role = self.role.clone();
+        self.topic.run(move |topic| role.state(topic).and_then(|_| tables(topic, &mut topic.cached())))
+    }
+
+    /// Gives each raw table a stamp, so that the engine notices when the topic has a new table.
+    fn stamp(&self, table: &Table) -> Option<Stamp> {
+        let stamp =
+            || Stamp { id: format!("kafka/{}", table.name), fingerprint: String::new(), is_continuous: |_, _| true };
+        (self.topic.options.layout == Layout::Raw).then(stamp)
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async {
+            let range = |table: Arc<Table>| Range { name: format!("{}{RANGE_SUFFIX}", table.name), table };
+            Ok(self.tables().await?.into_iter().map(range).collect())
+        })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async move {
+            let what = "the topic no longer has this table";
+            let gone = || Error::position_lost(format!("cannot continue the copy of {name}: {what}"));
+            self.ranges(1).await?.into_iter().find(|range| range.name == name).ok_or_else(gone)
+        })
+    }
+
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        mut batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
+        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(&range.table));
+        let after = after.boundary().filter(|_| *after != Position::Start).map(<[u8]>::to_vec);
+        self.topic.run(move |topic| {
+            let current_id = role.id(topic, &table)?;
+            let is_done = index.with(|rows| {
+                role.refuse_incomplete()?;
+                rows.scan(&table.name, after.as_deref(), |key, (id, own, body)| {
+                    if id != current_id {
+                        role.refuse_other_shape(&table)?;
+                    }
+                    let number = batch.table(if id == current_id { &table } else { &own });
+                    batch.push(Op::Put, false, number, key, &body, 0);
+                    Ok(batch.bytes() < fill_bytes)
+                })
+            })?;
+            batch.mark(if is_done { Position::End } else { batch.position(batch.len() - 1) });
+            Ok(batch)
+        })
+    }
+
+    /// For the capture, skips each row that was written before its table was altered. The row then counts as missing,
+    /// so a resync writes it again.
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
+        let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+        self.topic.run(move |topic| {
+            let current_id = role.id(topic, &table)?;
+            index.with(|rows| {
+                role.refuse_incomplete()?;
+                for key in &keys {
+                    match rows.get(&table.name, key)? {
+                        Some((id, own, body)) if id == current_id => {
+                            let number = batch.table(&own);
+                            batch.push(Op::Put, false, number, key, &body, 0);
+                        }
+                        Some(_) => role.refuse_other_shape(&table)?,
+                        None => {}
+                    }
+                }
+                Ok(())
+            })?;
+            Ok(batch)
+        })
+    }
+}
+
+/// The heartbeats of the source's Teleport auth servers, read from the capture's state. An applier uses them to tell
+/// copied heartbeats from those of a Teleport cluster that runs on the destination. For this it needs the heartbeats of
+/// all partitions, not only of the partition that it applies.
+pub(super) struct Heartbeats(pub(super) Arc<Topic>);
+
+impl Heartbeats {
+    /// Fills `batch` with the heartbeats whose keys `is_wanted` accepts.
+    async fn read(&self, table: &Arc<Table>, mut batch: Batch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Batch> {
+        let (state, number) = (self.0.run(|topic| topic.read()).await?.state, batch.table(table));
+        let heartbeats = state.iter().flat_map(|state| &state.heartbeats);
+        for (key, body) in heartbeats.filter(|(key, _)| is_wanted(key.as_bytes())) {
+            let body = STANDARD.decode(body).map_err(|_| Error::corrupt("cannot decode a heartbeat of the topic"))?;
+            batch.push(Op::Put, false, number, key.as_bytes(), &body, 0);
+        }
+        Ok(batch)
+    }
+}
+
+impl Store for Heartbeats {
+    driftless_core::without!(begin, stamp, visible, frozen);
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async { Ok(vec![Arc::default()]) })
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async { Ok(vec![self.range(RANGE_SUFFIX).await?]) })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, _: usize) -> Fut<'a, Batch> {
+        Box::pin(async {
+            let mut page = self.read(&range.table, batch, |key| Position::at(key) > *after).await?;
+            page.mark(Position::End);
+            Ok(page)
+        })
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(self.read(table, batch, |key| keys.contains(&key)))
+    }
+}

@@ -1,0 +1,306 @@
+//! The handles of a topic and of its Kafka cluster. All streams of a pipeline share them, and read the capture's newest
+//! state through them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Layout, StreamId, StreamRecord, Table};
+use driftless_core::source::Fut;
+use driftless_core::timing::Timing;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::{Message as _, Offset, TopicPartitionList};
+
+use super::client::{self, Connection, Context};
+use super::format::Format;
+use super::group::Group;
+use super::lock;
+use super::reader::Reader;
+use super::state::{self, State, TableId};
+
+/// How long [`Topic::read`] caches an error. Without the cache, each stream would retry the read and time out in turn.
+const ERROR_TTL: Duration = Duration::from_secs(1);
+
+/// The settings of a topic.
+#[derive(Debug)]
+pub(super) struct Options {
+    pub(super) connection: Connection,
+    pub(super) topic: String,
+    pub(super) layout: Layout,
+    pub(super) partitions: u16,
+    /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
+    pub(super) replication_factor: Option<i32>,
+    pub(super) format: Format,
+    pub(super) compression: &'static str,
+    /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
+    pub(super) group: Option<String>,
+}
+
+/// Asks the brokers about topics. All methods block.
+pub(super) struct Cluster {
+    pub(super) connection: Connection,
+    /// The name of the consumer group, and the client for metadata requests. That client never reads records; otherwise
+    /// a metadata request would have to wait for a fetch.
+    probe: OnceLock<(String, BaseConsumer<Context>)>,
+}
+
+impl Cluster {
+    /// Returns the name of the consumer group.
+    pub(super) fn group(&self) -> String {
+        self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
+    }
+
+    /// Describes an operation for an error message: `<verb> topic <topic> at <brokers>`.
+    pub(super) fn attempt(&self, verb: &str, topic: &str) -> String {
+        format!("{verb} topic {topic} at {}", self.connection.brokers)
+    }
+
+    fn ask<T>(&self, topic: &str, ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>) -> Result<T> {
+        let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("cannot ask Kafka: the topic is not open"))?;
+        let answer = ask(probe);
+        // Drain the client's events. They may say why the request failed.
+        let wait = Duration::from_millis(if answer.is_ok() { 0 } else { 20 });
+        while probe.poll(wait).is_some() {}
+        if answer.is_ok() {
+            probe.context().forget();
+        }
+        answer.map_err(|error| probe.context().fault(&self.attempt("reach", topic), &error))
+    }
+
+    /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
+    pub(super) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
+        let metadata =
+            self.ask(topic, |probe| probe.fetch_metadata(Some(topic), self.connection.timing.limits.broker))?;
+        let found = metadata.topics().first();
+        match found.and_then(|found| found.error()).map(Code::from) {
+            None => Ok((metadata.brokers().len(), found.map(|found| found.partitions().len()))),
+            Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => Ok((metadata.brokers().len(), None)),
+            Some(code) => Err(client::of_code(&self.attempt("reach", topic), code, &code.to_string())),
+        }
+    }
+
+    /// Returns the first offset of a partition, and the offset before which all transactions have ended.
+    pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
+        let limit = self.connection.timing.limits.broker;
+        let (first, end) = self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, limit))?;
+        if first < end {
+            return Ok((first, end));
+        }
+        // librdkafka sends one request for each offset. If only the earlier one fails, as it may while a broker starts,
+        // `rd_kafka_query_watermark_offsets` drops the error and reports an empty partition. So ask for each alone.
+        let alone = |which| {
+            self.ask(topic, |probe| {
+                let mut list = TopicPartitionList::new();
+                list.add_partition_offset(topic, partition, which)?;
+                let list = probe.offsets_for_times(list, limit)?;
+                match list.find_partition(topic, partition).map(|found| found.error().map(|()| found.offset())) {
+                    Some(Ok(Offset::Offset(offset))) => Ok(offset),
+                    Some(Err(error)) => Err(error),
+                    Some(Ok(_)) | None => Err(KafkaError::MetadataFetch(Code::OffsetNotAvailable)),
+                }
+            })
+        };
+        Ok((alone(Offset::Beginning)?, alone(Offset::End)?))
+    }
+}
+
+/// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
+#[derive(Clone, Default)]
+pub(super) struct Metadata {
+    /// The capture's state; `None` if no capture has claimed the topic.
+    pub(super) state: Option<Arc<State>>,
+    /// All raw tables that records of the topic may belong to.
+    pub(super) tables: Arc<HashMap<TableId, Arc<Table>>>,
+}
+
+impl Metadata {
+    /// Returns the record of `stream`; `None` if `stream` does not write this topic.
+    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+        self.state.as_ref().map_or(Ok(None), |state| state.record(stream))
+    }
+}
+
+#[derive(Default)]
+struct StateReader {
+    reader: Option<Reader>,
+    metadata: Metadata,
+    /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`Topic::read`] began
+    /// by the deadline, the call reuses this outcome instead of reading again.
+    last: Option<(Instant, Option<(Fault, String)>)>,
+}
+
+/// A topic, with its clients and the cached state of its capture.
+pub(super) struct Topic {
+    pub(super) options: Options,
+    pub(super) cluster: Arc<Cluster>,
+    /// This process's membership in the consumer group, once a stream has joined.
+    pub(super) group: Mutex<Option<Arc<Group>>>,
+    reading: Mutex<StateReader>,
+    cached: Mutex<Metadata>,
+}
+
+impl std::fmt::Debug for Topic {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.options.fmt(f)
+    }
+}
+
+impl Topic {
+    /// Returns the periods, and the limits for an answer.
+    pub(super) fn timing(&self) -> &Timing {
+        &self.options.connection.timing
+    }
+
+    /// Creates the handle of a topic. Connects to nothing.
+    pub(super) fn new(options: Options) -> Self {
+        let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
+        Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
+    }
+
+    /// Creates the metadata client without connecting. `pipeline` becomes part of the consumer group's default name.
+    ///
+    /// # Errors
+    /// Config, for example if a certificate cannot be read.
+    pub(super) fn open(&self, pipeline: &str) -> Result<()> {
+        if self.cluster.probe.get().is_none() {
+            let Options { group, topic, connection, .. } = &self.options;
+            let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
+            // Do not set `group.id` for this client: it would look for the group's coordinator at once.
+            let probe = connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
+            self.cluster.probe.get_or_init(|| (group, probe));
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the topic that holds the capture's state.
+    pub(super) fn state_topic(&self) -> String {
+        format!("{}.driftless", self.options.topic)
+    }
+
+    /// Describes an operation on this topic for an error message, see [`Cluster::attempt`].
+    pub(super) fn attempt(&self, verb: &str) -> String {
+        self.cluster.attempt(verb, &self.options.topic)
+    }
+
+    /// Returns the result of the last successful [`Topic::read`].
+    pub(super) fn cached(&self) -> Metadata {
+        lock(&self.cached).clone()
+    }
+
+    /// Runs `work`, which blocks, on a thread of its own.
+    pub(super) fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) -> Result<T> + Send + 'static,
+    ) -> Fut<'static, T> {
+        let topic = Arc::clone(self);
+        client::blocking(move || work(&topic))
+    }
+
+    /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
+    pub(super) fn read(&self) -> Result<Metadata> {
+        let asked = Instant::now();
+        let mut reading = lock(&self.reading);
+        if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
+            let begun = Instant::now();
+            reading.last = Some(match self.catch_up(&mut reading) {
+                Ok(()) => {
+                    lock(&self.cached).clone_from(&reading.metadata);
+                    (begun, None)
+                }
+                Err(error) => {
+                    reading.reader = None;
+                    (Instant::now() + ERROR_TTL, Some((error.fault(), error.to_string())))
+                }
+            });
+        }
+        match &reading.last {
+            Some((_, Some((fault, what)))) => Err(Error::new(*fault, what)),
+            _ => Ok(reading.metadata.clone()),
+        }
+    }
+
+    fn catch_up(&self, reading: &mut StateReader) -> Result<()> {
+        let name = self.state_topic();
+        let StateReader { reader: open, metadata, .. } = reading;
+        if open.is_none() {
+            *metadata = Metadata::default();
+            if self.cluster.describe(&name)?.1.is_none() {
+                return Ok(());
+            }
+            *open = Some(Reader::open(&self.cluster, &name, &[(0, 0)], 0)?);
+        }
+        let Some(reader) = open else { return Ok(()) };
+        let (_, end) = self.cluster.offsets(&name, 0)?;
+        if reader.has_passed(&[(0, end + 1)]) && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)]) {
+            return Err(Error::transient("the topic has lost records").during(self.cluster.attempt("read", &name)));
+        }
+        // Decode only the last state: there may be thousands that compaction has not removed yet.
+        let mut newest = Vec::new();
+        reader.read_to(&[(0, end)], |record| {
+            let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
+            let value = record.payload().unwrap_or_default();
+            if key == state::STATE {
+                value.clone_into(&mut newest);
+            } else if let Some(id) = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok()) {
+                Arc::make_mut(&mut metadata.tables).insert(id, state::decode_table(value)?);
+            }
+            Ok(())
+        })?;
+        if !newest.is_empty() {
+            let state = State::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
+            metadata.state = Some(Arc::new(state));
+        }
+        Ok(())
+    }
+
+    /// Returns the table with this id. If `metadata` lacks the table, refreshes `metadata` from the state topic.
+    /// Blocks.
+    pub(super) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
+        static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
+        if id == 0 {
+            return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));
+        }
+        if !metadata.tables.contains_key(&id) {
+            *metadata = self.read()?;
+        }
+        // A transaction's changes may become visible shortly before its state.
+        let missing = || Error::transient("the topic does not have the table's definition yet");
+        metadata.tables.get(&id).cloned().ok_or_else(missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::mocking::MockCluster;
+    use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+    use rdkafka::types::RDKafkaApiKey::ListOffsets;
+    use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION as NOT_LEADER;
+
+    use super::*;
+
+    /// A broker that has just started refuses one request, and answers the next. Only a mock does so on demand.
+    #[test]
+    fn half_an_answer_is_not_taken_for_an_empty_partition() {
+        let broker = MockCluster::new(1).unwrap();
+        broker.create_topic("topic", 1, 1).unwrap();
+        let mut timing = Timing::default();
+        timing.limits.broker = Duration::from_secs(60);
+        let connection = Connection { brokers: broker.bootstrap_servers(), properties: Vec::new(), timing };
+        let probe = OnceLock::from((String::new(), connection.client(&[], Context::new(())).unwrap()));
+        let producer: BaseProducer = connection.client(&[], rdkafka::producer::DefaultProducerContext).unwrap();
+        let cluster = Cluster { connection, probe };
+        assert_eq!(cluster.offsets("topic", 0).unwrap(), (0, 0));
+        producer.send(BaseRecord::to("topic").key("key").payload("value")).unwrap();
+        producer.flush(timing.limits.broker).unwrap();
+        // The fault needs both answers to arrive before the caller wakes up.
+        for _ in 0..50 {
+            broker.request_errors(ListOffsets, &[NOT_LEADER]);
+            match cluster.offsets("topic", 0) {
+                Ok(offsets) => assert_eq!(offsets, (0, 1)),
+                Err(error) => assert_eq!(error.fault(), Fault::Transient),
+            }
+        }
+    }
+}

@@ -1,0 +1,435 @@
+//! Writes each commit of the capture as one transaction of Kafka: first the changes, then the state.
+//!
+//! The topic gets only whole rows and deletes of single keys. So compaction loses nothing, and no partition depends on
+//! another. The writer turns a patch into a whole row, using the previous row in the topic. It turns a clear into one
+//! delete for each key.
+//!
+//! After any error the writer is unusable. The next claim makes Kafka end the open transaction. The state then shows
+//! whether that transaction was committed.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use driftless_core::convert::AUTH_SERVERS;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::ledger::CommitState;
+use driftless_core::model::{
+    Changes, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, StreamMark, Table, shown,
+};
+use driftless_core::sink::Writer;
+use driftless_core::source::Fut;
+use foldhash::HashMap;
+use rdkafka::Message as _;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::message::{self, DeliveryResult, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
+
+use super::client::{self, Context};
+use super::format::{Effect, Encoder, Format, HEADER, Header};
+use super::sink::KafkaSink;
+use super::state::{self, State, TableId};
+use super::topic::Topic;
+use super::{admin, convert, lock};
+
+/// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
+/// Pause between two checks whether Kafka has acknowledged all records.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
+const OVERHEAD: usize = 256;
+/// LIMIT: how many changes the writer sorts by partition at a time. A group of this size stays in the processor's cache
+/// until it is sent.
+const GROUP: usize = 4096;
+/// LIMIT: records that wait in the client's queue. One thread of the client compresses them all. With a longer queue,
+/// the writer would run ahead, and only compete with that thread for processor time and cache.
+const MAX_QUEUED: usize = 3 * GROUP;
+
+/// LIMIT: heartbeats in the state. A cluster has few auth servers, but every replaced server leaves an entry behind.
+const MAX_HEARTBEATS: usize = 32;
+
+/// Kafka's acknowledgements for the open transaction: the end offset of each partition, and the first error.
+type Answers = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
+
+impl ProducerContext for Context<Answers> {
+    type DeliveryOpaque = ();
+
+    fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
+        let (ends, failed) = &mut *lock(&self.data);
+        match answer {
+            Ok(record) => drop(ends.insert(record.partition(), record.offset() + 1)),
+            Err((error, _)) => drop(failed.get_or_insert_with(|| error.clone())),
+        }
+    }
+}
+
+/// The producer that owns the `transactional.id` of a topic. All methods block.
+pub(super) struct Transactions {
+    topic: Arc<Topic>,
+    producer: BaseProducer<Context<Answers>>,
+    /// The topic's `max.message.bytes`.
+    max_record: usize,
+}
+
+impl Transactions {
+    /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
+    pub(super) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<Self> {
+        let options = &topic.options;
+        let properties = [
+            ("transactional.id", format!("driftless.{}", options.topic)),
+            ("transaction.timeout.ms", TRANSACTION_TIMEOUT.as_millis().to_string()),
+            ("message.timeout.ms", topic.timing().limits.request.as_millis().to_string()),
+            ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
+            ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
+            ("queue.buffering.max.messages", MAX_QUEUED.to_string()),
+            ("compression.type", options.compression.into()),
+            // Long enough to batch all records of a `GROUP` for one partition. Each transaction waits this long twice.
+            ("linger.ms", "2".into()),
+            // The coordinator asks for a retry while it still ends the previous transaction.
+            ("retry.backoff.ms", "5".into()),
+        ];
+        let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let producer = options.connection.client(&properties, Context::new(Answers::default()))?;
+        let begun = Self { topic: Arc::clone(topic), producer, max_record };
+        begun.producer.init_transactions(topic.timing().limits.request).map_err(|error| begun.fault(&error))?;
+        Ok(begun)
+    }
+
+    fn fault(&self, error: &KafkaError) -> Error {
+        self.producer.poll(POLL_INTERVAL);
+        self.producer.context().fault(&self.topic.attempt("write to"), error)
+    }
+
+    /// Writes `state` in a transaction of its own.
+    pub(super) fn write_state(&self, state: &State) -> Result<()> {
+        self.producer.begin_transaction().map_err(|error| self.fault(&error))?;
+        self.commit(state)
+    }
+
+    fn send(&self, mut record: BaseRecord<'_, [u8], [u8]>) -> Result<()> {
+        loop {
+            match self.producer.send(record) {
+                Ok(()) => return Ok(()),
+                // The queue gets room when Kafka answers, or when its records time out.
+                Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
+                Err((error, _)) => {
+                    // Unlock before `fault` polls the producer: the delivery callback takes the same lock.
+                    let first = lock(&self.producer.context().data).1.take();
+                    return Err(self.fault(&first.unwrap_or(error)));
+                }
+            }
+            self.take_answers();
+        }
+    }
+
+    /// Processes Kafka's answers for one batch of records, or sleeps if none has arrived. Does not wait in the client's
+    /// `poll`, because `poll` spins during waits of less than a millisecond. The spinning would take a core from the
+    /// sending threads.
+    fn take_answers(&self) {
+        let unanswered = self.producer.in_flight_count();
+        self.producer.poll(Duration::ZERO);
+        if self.producer.in_flight_count() == unanswered {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn send_to_state_topic(&self, key: &str, value: &[u8]) -> Result<()> {
+        self.send(BaseRecord::to(&self.topic.state_topic()).partition(0).key(key.as_bytes()).payload(value))
+    }
+
+    /// Waits until Kafka has accepted all records. Returns the offset after the last one in each partition. The
+    /// client's own `flush` would always take 100 ms.
+    fn flush(&self) -> Result<HashMap<i32, i64>> {
+        while self.producer.in_flight_count() > 0 {
+            self.take_answers();
+        }
+        let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().data));
+        failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
+    }
+
+    /// Adds `state` to the open transaction, and commits it.
+    fn commit(&self, state: &State) -> Result<()> {
+        let value = serde_json::to_vec(state).map_err(|_| Error::bug("cannot encode the state of the topic"))?;
+        self.send_to_state_topic(state::STATE, &value)?;
+        self.flush()?;
+        self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
+    }
+}
+
+/// The id and the encoder of a table.
+type TableEncoder = (TableId, Arc<Encoder>);
+
+/// Writes the commits of the capture. All methods block.
+struct Lane {
+    sink: KafkaSink,
+    transactions: Transactions,
+    state: State,
+    record: LaneRecord,
+    /// The encoder of each table that this lane has written, by the table's name.
+    encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
+    /// The tables that the open transaction adds to the state topic.
+    new_tables: Vec<(TableId, Arc<Table>)>,
+    /// The key, the value and the header of the record that is being written.
+    buffers: [Vec<u8>; 3],
+    /// The time of the last [`Lane::inspect`], and the number of partitions that it found.
+    inspected: Option<(Instant, usize)>,
+    /// Why the stream must start again before the next commit.
+    restart: Option<String>,
+}
+
+impl Lane {
+    fn commit(&mut self, commit: &Commit) -> Result<()> {
+        if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed {
+            return Ok(());
+        }
+        if let Some(why) = &self.restart {
+            return Err(Error::new(Fault::StageLost, why));
+        }
+        self.write(commit).map_err(|error| {
+            if error.fault() == Fault::Rejected {
+                // End the transaction now. While it is open, consumers wait for it.
+                drop(self.transactions.flush());
+                drop(self.transactions.producer.abort_transaction(self.sink.topic.timing().limits.request));
+            }
+            self.restart = Some(error.to_string());
+            // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
+            // process has claimed the stream.
+            if error.fault().is_transient() { Error::new(Fault::StageLost, error.to_string()) } else { error }
+        })
+    }
+
+    fn write(&mut self, commit: &Commit) -> Result<()> {
+        self.inspect()?;
+        self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        self.record.checkpoint.merge(&commit.upto);
+        self.note_tables()?;
+        self.transactions.producer.begin_transaction().map_err(|error| self.transactions.fault(&error))?;
+        self.write_changes(&commit.changes)?;
+        for (partition, offset) in self.transactions.flush()? {
+            if let Some(end) = self.state.ends.get_mut(partition as usize) {
+                end.offset = offset;
+            }
+        }
+        for (id, table) in std::mem::take(&mut self.new_tables) {
+            let key = format!("{}{id}", state::TABLE);
+            self.transactions.send_to_state_topic(&key, state::encode_table(&table).as_bytes())?;
+        }
+        if let Some((lag, complete)) = *lock(&self.sink.catalog.progress) {
+            (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
+        }
+        self.state.advance(commit.number, &self.record.checkpoint);
+        self.transactions.commit(&self.state)?;
+        self.record.number = commit.number;
+        self.sink.index.note_committed(&self.state.ends);
+        Ok(())
+    }
+
+    /// Fails if the topic has lost records; the next claim then repairs the topic. Warns if the topic has new
+    /// partitions.
+    fn inspect(&mut self) -> Result<()> {
+        if self.inspected.is_some_and(|(last, _)| last.elapsed() < self.sink.topic.timing().periods.topic) {
+            return Ok(());
+        }
+        self.sink.index.drop_if_idle();
+        let topic = &self.sink.topic;
+        let lost = || Error::transient("the topic has lost records").during(topic.attempt("write to"));
+        let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
+        for (index, start) in self.state.starts.iter().enumerate() {
+            // Do not compare the end: the brokers may not show the last transaction yet.
+            if topic.cluster.offsets(&topic.options.topic, index as i32)?.0 > *start {
+                return Err(lost());
+            }
+        }
+        let before = self.inspected.replace((Instant::now(), partitions));
+        let has_changed = before.is_none_or(|(_, had)| had != partitions);
+        if let Some(grown) = admin::unused_partitions(topic, partitions).filter(|_| has_changed) {
+            tracing::warn!(mend = grown.advice, "{}", grown.what);
+        }
+        Ok(())
+    }
+
+    /// Adds the tables from the last call of `prepare` to the state.
+    fn note_tables(&mut self) -> Result<()> {
+        let Some(tables) = lock(&self.sink.catalog.prepared).take() else { return Ok(()) };
+        let recorded = self.sink.topic.cached().tables;
+        self.state.tables.clear();
+        for table in tables {
+            let id = self.sink.catalog.id(&table)?;
+            self.state.tables.insert(table.name.clone(), id);
+            self.new_tables.extend((recorded.get(&id) != Some(&table)).then_some((id, table)));
+        }
+        Ok(())
+    }
+
+    fn write_changes(&mut self, changes: &Changes) -> Result<()> {
+        let (now, index) = (jiff::Timestamp::now().as_microsecond(), Arc::clone(&self.sink.index));
+        if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
+            return self.write_by_partition(changes, now);
+        }
+        // The index shows the topic as it was before this transaction.
+        index.with(|rows| {
+            for row in rows_of(changes) {
+                match row.op {
+                    Op::Put | Op::Delete => self.write_row(row, now)?,
+                    Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
+                        // An unnamed table cannot be altered, so the table of the clear describes all its rows.
+                        let table = if table.name.is_empty() { row.table } else { &table };
+                        self.write_row(Row { op: Op::Delete, table, key, ..row }, now).map(|()| true)
+                    })?),
+                    Op::Patch => {
+                        rows.keep();
+                        let (key, mut body) = (row.from.unwrap_or(row.key), Vec::new());
+                        let is_whole = match rows.get(&row.table.name, key)? {
+                            Some((_, table, older)) => {
+                                let older = Row { op: Op::Put, table: &table, key, body: &older, ..row };
+                                self.sink.catalog.columns.fill(older, row, &mut body)?
+                            }
+                            None => false,
+                        };
+                        if is_whole {
+                            self.write_row(Row { op: Op::Put, body: &body, ..row }, now)?;
+                        } else {
+                            let key = shown(&row.table.name, key);
+                            self.resync(&format!("a change of {key} is partial, and the topic lacks the rest"));
+                        }
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Sends puts and deletes in groups: takes up to [`GROUP`] changes of one table, and sorts them by partition. The
+    /// records of a partition then lie together in memory, which makes the client faster. The changes of a partition
+    /// keep their order.
+    fn write_by_partition(&mut self, changes: &Changes, now: Micros) -> Result<()> {
+        let (mut rows, mut group) = (rows_of(changes).peekable(), Vec::new());
+        while let Some(&Row { table, .. }) = rows.peek() {
+            let of_table = std::iter::from_fn(|| rows.next_if(|row| Arc::ptr_eq(row.table, table)));
+            group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
+            group.sort_by_cached_key(|(partition, _)| *partition);
+            let encoder = self.encoder(table)?;
+            group.drain(..).try_for_each(|(partition, row)| self.write_to(partition, &encoder, row, now))?;
+        }
+        Ok(())
+    }
+
+    fn partition(&self, row: Row<'_>) -> u16 {
+        Slice::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
+    }
+
+    /// Makes the stream resync after this commit. `why` says what is wrong with the topic.
+    fn resync(&mut self, why: &str) {
+        self.record.checkpoint.advance(&StreamMark::Replaced.id(), &Position::End);
+        let attempt = self.sink.topic.attempt("write to");
+        self.restart = Some(format!("cannot {attempt}: {why}; a resync writes the rows again"));
+    }
+
+    fn encoder(&mut self, table: &Arc<Table>) -> Result<TableEncoder> {
+        if let Some((_, encoder)) = self.encoders.get(&table.name).filter(|(cached, _)| Arc::ptr_eq(cached, table)) {
+            return Ok(encoder.clone());
+        }
+        let (catalog, topic) = (Arc::clone(&self.sink.catalog), Arc::clone(&self.sink.topic));
+        let (id, is_item) = (catalog.id(table)?, catalog.layout == Layout::Teleport);
+        if !is_item && self.state.tables.get(&table.name) != Some(&id) {
+            self.new_tables.push((id, Arc::clone(table)));
+            if self.state.tables.insert(table.name.clone(), id).is_some() {
+                self.resync(&format!("its rows of table {} have outdated columns", table.name));
+            }
+        }
+        let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, topic.options.topic.as_str()));
+        let described = columns.describe(table)?;
+        let encoder = Arc::new(Encoder::new(topic.options.format, columns, &described, is_item, names));
+        self.encoders.insert(table.name.clone(), (Arc::clone(table), (id, Arc::clone(&encoder))));
+        Ok((id, encoder))
+    }
+
+    /// Sends the records for a put or a delete.
+    fn write_row(&mut self, row: Row<'_>, now: Micros) -> Result<()> {
+        let encoder = self.encoder(row.table)?;
+        self.write_to(self.partition(row), &encoder, row, now)
+    }
+
+    /// Sends the records for a put or a delete to `partition`.
+    fn write_to(&mut self, partition: u16, (table, encoder): &TableEncoder, row: Row<'_>, now: Micros) -> Result<()> {
+        let (table, [key, value, _]) = (*table, &mut self.buffers);
+        let effect = encoder.encode(row, now, key, value)?;
+        let header = Header { sequence: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
+        let is_binary = self.sink.topic.options.format == Format::Binary;
+        self.send(partition, row, header, row.op == Op::Put || !is_binary)?;
+        if row.op == Op::Delete && !is_binary {
+            self.send(partition, row, Header { effect: Effect::Tombstone, ..header }, false)?;
+        }
+        if table == 0 && row.op == Op::Put && row.key.starts_with(AUTH_SERVERS) {
+            self.note_heartbeat(row);
+        }
+        Ok(())
+    }
+
+    /// Sends the key and the value in the buffers as one record, with the next sequence number of its partition.
+    fn send(&mut self, partition: u16, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
+        let options = &self.sink.topic.options;
+        let end = &mut self.state.ends[usize::from(partition)];
+        end.sequence += 1;
+        let [key, value, encoded] = &mut self.buffers;
+        Header { sequence: end.sequence, ..header }.encode(encoded)?;
+        let (size, limit) = (key.len() + value.len() + encoded.len() + OVERHEAD, self.transactions.max_record);
+        if size > limit {
+            return Err(Error::rejected(format!(
+                "cannot write {} to topic {}: its record has {size} bytes, but the topic takes only {limit}; raise the \
+                 topic's `max.message.bytes`, or leave the key out",
+                shown(&row.table.name, row.key),
+                options.topic
+            )));
+        }
+        let mut headers =
+            OwnedHeaders::new_with_capacity(2).insert(message::Header { key: HEADER, value: Some(&encoded[..]) });
+        if options.format != Format::Binary {
+            let name = message::Header { key: "__debezium.context.connectorLogicalName", value: Some(&options.topic) };
+            headers = headers.insert(name);
+        }
+        let record = BaseRecord::to(&options.topic).partition(partition.into()).key(&key[..]).headers(headers);
+        self.transactions.send(if has_value { record.payload(&value[..]) } else { record })
+    }
+
+    /// Adds an auth server's heartbeat to the state. The entry stays even after the source deletes the row, because a
+    /// destination may still have that row.
+    fn note_heartbeat(&mut self, row: Row<'_>) {
+        let all = &mut self.state.heartbeats;
+        all.insert(String::from_utf8_lossy(row.key).into_owned(), STANDARD.encode(row.body));
+        if all.len() > MAX_HEARTBEATS {
+            let expires = |body: &String| convert::item(&STANDARD.decode(body).ok()?).ok()?.expires;
+            let oldest = all.iter().min_by_key(|(_, body)| expires(body)).map(|(key, _)| key.clone());
+            all.retain(|key, _| Some(key) != oldest.as_ref());
+        }
+    }
+}
+
+/// Returns the changes in order. If a row was read from a store, sets its commit time to 0. The encoder then marks the
+/// row's record as part of a snapshot.
+fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
+    changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
+}
+
+/// Runs the commits of a [`Lane`] on threads of their own.
+pub(super) struct KafkaWriter(Arc<Mutex<Lane>>);
+
+impl KafkaWriter {
+    pub(super) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
+        let (encoders, new_tables, buffers, inspected, restart) = Default::default();
+        let lane = Lane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
+        Self(Arc::new(Mutex::new(lane)))
+    }
+}
+
+impl Writer for KafkaWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+        Box::pin(async { Err(Error::bug("cannot stage changes: a topic takes only whole commits")) })
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        let lane = Arc::clone(&self.0);
+        client::blocking(move || lock(&lane).commit(&commit))
+    }
+}

@@ -1,0 +1,75 @@
+//! Generates the IAM policies for a bucket, and the rule for S3's own replication. Pure.
+
+use driftless_aws::partition;
+use driftless_core::model::Finding;
+use serde_json::{Value, json};
+
+use crate::settings::{Location, S3, Settings};
+
+/// The program that needs access to a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum User {
+    /// driftless, when the bucket is its source.
+    Reader,
+    /// driftless, when the bucket is its destination.
+    Writer,
+    /// An auth server that uses the bucket after a promotion. Its permissions come from the section "S3" in Teleport's
+    /// reference of storage backends.
+    AuthServer,
+}
+
+fn arn(bucket: &S3) -> String {
+    format!("arn:{}:s3:::{}", partition(bucket.region.as_deref().unwrap_or_default()), bucket.bucket)
+}
+
+/// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
+pub fn policy(side: &Settings, user: User) -> Option<Value> {
+    let Location::S3(bucket) = &side.location else { return None };
+    let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
+        User::Reader => (&[], &[]),
+        User::Writer => {
+            (&["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"], &["PutObject", "AbortMultipartUpload"])
+        }
+        User::AuthServer => (
+            &["ListBucket", "ListBucketMultipartUploads", "GetBucketVersioning", "GetEncryptionConfiguration"],
+            &["PutObject", "AbortMultipartUpload", "ListMultipartUploadParts", "GetObjectRetention"],
+        ),
+    };
+    let allow = |name: &str, resource: String, actions: Vec<&str>| {
+        let actions: Vec<_> = actions.iter().map(|action| format!("s3:{action}")).collect();
+        json!({"Sid": name, "Effect": "Allow", "Action": actions, "Resource": resource})
+    };
+    let objects = format!("{}/{}*", arn(bucket), side.prefix);
+    let mut statements = vec![
+        allow("Bucket", arn(bucket), [&["ListBucketVersions"], of_bucket].concat()),
+        allow("Objects", objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
+    ];
+    if let Some(key) = &bucket.kms_key {
+        let key = if key.starts_with("arn:") { key.clone() } else { format!("arn:*:kms:*:*:key/{key}") };
+        let actions = if user == User::Reader { &["kms:Decrypt"][..] } else { &["kms:Decrypt", "kms:GenerateDataKey"] };
+        statements.push(json!({"Sid": "Key", "Effect": "Allow", "Action": actions, "Resource": key}));
+    }
+    Some(json!({"Version": "2012-10-17", "Statement": statements}))
+}
+
+/// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns
+/// `None` unless `source` and `sink` are both AWS buckets and have the same prefix.
+pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
+    let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else { return None };
+    if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {
+        return None;
+    }
+    let key = to.kms_key.as_deref().unwrap_or("KMS_KEY_ARN");
+    let rule = json!({"Role": "ROLE_ARN", "Rules": [{
+        "ID": "teleport", "Status": "Enabled", "Priority": 1, "Filter": {"Prefix": source.prefix},
+        "DeleteMarkerReplication": {"Status": "Disabled"},
+        "SourceSelectionCriteria": {"SseKmsEncryptedObjects": {"Status": "Enabled"}},
+        "Destination": {"Bucket": arn(to), "EncryptionConfiguration": {"ReplicaKmsKeyID": key}},
+    }]});
+    let what = "S3 can copy new objects without driftless; prefer that if minutes of lag are acceptable, and existing \
+                objects need no copy";
+    let rule = rule.to_string().replace('\'', r"'\''");
+    let advice =
+        format!("aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'", from.bucket);
+    Some(Finding { advice, ..Finding::note(what) })
+}

@@ -1,0 +1,49 @@
+//! Copies objects: session recordings, Athena's Parquet files and audit log files, between buckets and folders.
+//!
+//! An object has a name and never changes. So copying objects needs no lanes, checkpoints or claims. A *pass* lists
+//! both sides and creates the objects that the destination lacks.
+//!
+//! Invariant: driftless never replaces or removes an object that the destination had. So any number of passes may run
+//! at once, or end at any moment.
+//!
+//! Read the files in this order: `store.rs` is the contract, `compare.rs` pairs two listings, `pass.rs` decides what to
+//! copy, and `transfer.rs` copies one object. `log.rs` copies audit log files, the only objects that grow.
+//!
+//! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
+
+#[cfg(feature = "buckets")]
+pub mod bucket;
+pub mod compare;
+mod entry;
+pub mod folder;
+pub mod layout;
+pub mod log;
+pub mod pass;
+pub mod settings;
+pub mod store;
+pub mod transfer;
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+
+use self::settings::{Location, Settings};
+use self::store::Objects;
+
+/// Opens one side of a pipeline. Connects to nothing.
+///
+/// # Errors
+/// Config, if the side is a bucket and this build lacks the feature `buckets`.
+pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
+    match &settings.location {
+        Location::Folder(path) => {
+            Ok(Arc::new(folder::Folder::new(path, settings.layout, settings.timing.periods.settle)))
+        }
+        #[cfg(feature = "buckets")]
+        _ => Ok(Arc::new(bucket::Bucket::new(settings))),
+        #[cfg(not(feature = "buckets"))]
+        _ => Err(driftless_core::error::Error::config(format!(
+            "cannot open {settings}: this build of driftless lacks the feature `buckets`"
+        ))),
+    }
+}

@@ -1,0 +1,338 @@
+//! Reads one side of a pipeline that copies objects. Its `uri` has the form of Teleport's `audit_sessions_uri`.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use driftless_core::error::Result;
+use driftless_core::model::is_loopback;
+use driftless_core::timing::Timing;
+use driftless_core::yaml::{Secret, Section, tree};
+use percent_encoding::percent_decode_str;
+
+use crate::layout::{Layout, is_portable};
+
+/// The `type` of a side that holds objects.
+pub const TYPE: &str = "objects";
+
+const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or file://";
+
+/// The URI options that driftless either uses or can safely ignore. For any other option, driftless tells the user that
+/// the option is ignored.
+const OPTIONS: [&str; 13] = [
+    "complete_initiators",
+    "credentialsPath",
+    "disablesse",
+    "endpoint",
+    "inprogress_container",
+    "insecure",
+    "path",
+    "projectID",
+    "region",
+    "session_container",
+    "sse_kms_key",
+    "use_fips_endpoint",
+    "use_s3_virtual_style_addressing",
+];
+
+/// The settings of one side.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// What the side holds.
+    pub layout: Layout,
+    /// The bucket or the folder.
+    pub location: Location,
+    /// The prefix of all names in a bucket. Empty, or ends with a slash.
+    pub prefix: String,
+    /// The URI, as the configuration has it. It holds no secret.
+    pub uri: String,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
+}
+
+/// A bucket or a folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// A folder of this machine.
+    Folder(PathBuf),
+    /// A bucket of Amazon S3, or of a store with the same protocol.
+    S3(S3),
+    /// A bucket of Google Cloud Storage.
+    Gcs {
+        /// The bucket's name.
+        bucket: String,
+        /// A file with the key of a service account.
+        credentials: Option<String>,
+        /// The address of an emulator, which needs no credentials.
+        endpoint: Option<String>,
+    },
+    /// A container of Azure Blob Storage.
+    Azure {
+        /// The storage account.
+        account: String,
+        /// The address of the account.
+        endpoint: String,
+        /// The container's name.
+        container: String,
+    },
+}
+
+/// A bucket of S3.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct S3 {
+    /// The bucket's name.
+    pub bucket: String,
+    /// The region. If `None`, it comes from the environment, the profile or the machine.
+    pub region: Option<String>,
+    /// The URL to send requests to. `None`: the default endpoint of the region.
+    pub endpoint: Option<String>,
+    /// Whether the bucket's name goes into the host name of `endpoint`, and not into the path.
+    pub is_virtual_host: bool,
+    /// Whether to use the region's FIPS address.
+    pub is_fips: bool,
+    /// Whether requests to another machine may be unencrypted.
+    pub insecure: bool,
+    /// The KMS key for new objects. `None`: the bucket's default encryption.
+    pub kms_key: Option<String>,
+    /// A profile of the shared configuration files.
+    pub profile: Option<String>,
+    /// The ARN of a role to assume.
+    pub role_arn: Option<String>,
+    /// An access key and its secret, for example of a store outside AWS.
+    pub keys: Option<(String, Secret)>,
+}
+
+impl fmt::Display for Settings {
+    /// Writes the side's name in messages.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = format!("/{}", self.prefix);
+        let path = path.trim_end_matches('/');
+        match &self.location {
+            Location::Folder(folder) => write!(f, "file://{}", folder.display()),
+            Location::S3(S3 { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
+            Location::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
+            Location::Azure { account, container, .. } => write!(f, "azblob://{account}/{container}{path}"),
+        }
+    }
+}
+
+impl Settings {
+    /// Reads the keys of `src` or `dst`.
+    pub fn read(keys: Section<'_>) -> Result<Self> {
+        keys.accept(&["type"]);
+        let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
+        let mut settings =
+            Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
+        settings.timing = keys.context.timing;
+        let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
+        let names = options.split(['&', '#']).map(|pair| tree::shown(pair.split('=').next().unwrap_or_default()));
+        for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
+            keys.context.note(keys.line_of("uri"), format!("driftless ignores the option `{name}` in `uri`"));
+        }
+        if let Location::S3(s3) = &mut settings.location {
+            (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
+            s3.keys = match keys.text("access_key")? {
+                Some(id) => Some((id, keys.required_secret("secret_key", "the secret of `access_key`")?)),
+                None => None,
+            };
+        }
+        keys.finish()?;
+        Ok(settings)
+    }
+
+    /// Parses a URI. Ignores options that only Teleport needs.
+    ///
+    /// # Errors
+    /// A phrase such as "must have an absolute path", which the caller puts after the name of the configuration key.
+    /// The phrase never quotes the URI.
+    pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
+        let parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
+        if parts.scheme != "file" && !is_host(parts.host) {
+            return Err("must name a bucket or a host after `://`, without a user or a password".to_owned());
+        }
+        let (location, prefix) = match parts.scheme {
+            "file" if parts.host.is_empty() && parts.path.len() > 1 => {
+                (Location::Folder(parts.path.into()), String::new())
+            }
+            "file" => return Err("must have an absolute path, such as file:///var/lib/teleport/log".to_owned()),
+            _ if layout == Layout::AuditLog => {
+                return Err("must be a folder (file://…) for `layout: audit_log`, because log files grow".to_owned());
+            }
+            "s3" => (parts.s3()?, parts.path),
+            "gs" => (parts.gcs()?, parts.option("path").unwrap_or_default()),
+            "azblob" | "azblob-http" => (parts.azure()?, String::new()),
+            _ => return Err(format!("must be {EXPECTED}")),
+        };
+        let prefix = match prefix.trim_matches('/') {
+            "" => String::new(),
+            prefix if is_portable(prefix) => format!("{prefix}/"),
+            _ => return Err("has a path with `//`, `.` or `..` in it; remove these parts".to_owned()),
+        };
+        Ok(Self { layout, location, prefix, uri: uri.to_owned(), timing: Timing::default() })
+    }
+
+    /// Returns whether a listing of one side would include the objects of the other.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.contains(other) || other.contains(self)
+    }
+
+    fn contains(&self, other: &Self) -> bool {
+        let rest = match (&self.location, &other.location) {
+            (Location::Folder(ours), Location::Folder(theirs)) => theirs.strip_prefix(ours).ok().and_then(Path::to_str),
+            (Location::S3(a), Location::S3(b)) if (&a.bucket, &a.endpoint) == (&b.bucket, &b.endpoint) => {
+                other.prefix.strip_prefix(&self.prefix)
+            }
+            (ours, theirs) => other.prefix.strip_prefix(&self.prefix).filter(|_| ours == theirs),
+        };
+        rest.is_some_and(|rest| rest.is_empty() || self.layout.has_folder(rest.trim_end_matches('/')))
+    }
+}
+
+/// The parts of a URI.
+struct Uri<'a> {
+    scheme: &'a str,
+    host: &'a str,
+    path: String,
+    /// The query and the fragment. Teleport has Azure's options in the fragment.
+    options: &'a str,
+}
+
+impl<'a> Uri<'a> {
+    fn split(uri: &'a str) -> Option<Self> {
+        let (scheme, rest) = uri.split_once("://")?;
+        let (rest, options) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        Some(Self { scheme, host, path: percent_decode_str(path).decode_utf8().ok()?.into_owned(), options })
+    }
+
+    fn option(&self, name: &str) -> Option<String> {
+        let value = self.options.split(['&', '#']).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+        Some(percent_decode_str(value).decode_utf8_lossy().into_owned()).filter(|value| !value.is_empty())
+    }
+
+    fn is_set(&self, name: &str) -> bool {
+        self.option(name).is_some_and(|value| ["true", "t", "1"].contains(&value.to_ascii_lowercase().as_str()))
+    }
+
+    /// Returns the option `endpoint` as a URL.
+    fn endpoint(&self) -> Result<Option<String>, String> {
+        let Some(text) = self.option("endpoint") else { return Ok(None) };
+        let usual = if self.is_set("insecure") { "http" } else { "https" };
+        let (scheme, address) = text.split_once("://").unwrap_or((usual, &text));
+        self.address(scheme, address.trim_end_matches('/')).map(Some)
+    }
+
+    fn address(&self, scheme: &str, host: &str) -> Result<String, String> {
+        match scheme {
+            _ if !is_host(host) || !["http", "https"].contains(&scheme) => {
+                Err("must have an `endpoint` such as https://minio.example.com:9000".to_owned())
+            }
+            "http" if !is_loopback(host) && !self.is_set("insecure") => {
+                Err("names another machine without TLS; use TLS, or add the option `insecure=true`".to_owned())
+            }
+            _ => Ok(format!("{scheme}://{host}")),
+        }
+    }
+
+    fn s3(&self) -> Result<Location, String> {
+        let region = self.option("region");
+        if !region.iter().map(String::as_str).chain([self.host]).all(is_name) {
+            return Err("must have only letters, digits, `.`, `-` and `_` in its bucket and its `region`".to_owned());
+        }
+        Ok(Location::S3(S3 {
+            bucket: self.host.to_owned(),
+            region,
+            endpoint: self.endpoint()?,
+            is_virtual_host: self.is_set("use_s3_virtual_style_addressing"),
+            is_fips: self.is_set("use_fips_endpoint"),
+            insecure: self.is_set("insecure"),
+            kms_key: self.option("sse_kms_key").filter(|_| !self.is_set("disablesse")),
+            ..S3::default()
+        }))
+    }
+
+    fn gcs(&self) -> Result<Location, String> {
+        if self.path.len() > 1 {
+            return Err("has a path, but Teleport takes paths only from an option; use gs://bucket?path=…".to_owned());
+        }
+        let (bucket, credentials) = (self.host.to_owned(), self.option("credentialsPath"));
+        Ok(Location::Gcs { bucket, credentials, endpoint: self.endpoint()? })
+    }
+
+    fn azure(&self) -> Result<Location, String> {
+        let address = self.address(if self.scheme == "azblob" { "https" } else { "http" }, self.host)?;
+        // An emulator has the account in the path, and Azure has it in the host name.
+        let (account, endpoint) = match self.path.trim_matches('/') {
+            "" => (self.host.split(['.', ':']).next().unwrap_or_default(), address),
+            account => (account, format!("{address}/{account}")),
+        };
+        let container = self.option("session_container").unwrap_or_else(|| "session".to_owned());
+        if !is_name(account) || !is_name(&container) {
+            return Err("must name an account, such as azblob://account.blob.core.windows.net".to_owned());
+        }
+        Ok(Location::Azure { account: account.to_owned(), endpoint, container })
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
+}
+
+/// Returns whether `text` is a host name or an IP address, with or without a port.
+fn is_host(text: &str) -> bool {
+    let has_port = |(host, port): (&str, &str)| is_name(host) && port.parse::<u16>().is_ok();
+    is_name(text) || text.split_once(':').is_some_and(has_port) || text.parse::<std::net::SocketAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(uri: &str) -> Settings {
+        Settings::parse(uri, Layout::Recordings).unwrap()
+    }
+
+    #[test]
+    fn uris_of_teleport_are_understood() {
+        for (uri, name) in [
+            ("s3://bucket/a%20b/c/?region=us-east-1&acl=private", "s3://bucket/a b/c"),
+            ("gs://bucket?projectID=p&path=records", "gs://bucket/records"),
+            ("azblob://account.blob.core.windows.net#session_container=s", "azblob://account/s"),
+            ("azblob-http://127.0.0.1:10000/devstoreaccount1", "azblob://devstoreaccount1/session"),
+            ("file:///var/lib/teleport/log/records", "file:///var/lib/teleport/log/records"),
+        ] {
+            assert_eq!(parsed(uri).to_string(), name);
+        }
+        let location = parsed("s3://b?endpoint=minio:9000&insecure=true&sse_kms_key=k").location;
+        let Location::S3(s3) = location else { panic!() };
+        assert_eq!((s3.endpoint.as_deref(), s3.kms_key.as_deref()), (Some("http://minio:9000"), Some("k")));
+    }
+
+    #[test]
+    fn wrong_uris_are_refused_without_quoting_them() {
+        for (uri, why) in [
+            ("/var/lib/teleport", "must be an address"),
+            ("ftp://host/a", "must be an address"),
+            ("s3://user:planted-secret@bucket", "without a user"),
+            ("s3://bucket?endpoint=http://minio:9000", "without TLS"),
+            ("s3://bucket?endpoint=https://a:99999", "must have an `endpoint`"),
+            ("s3://bucket?region=a/b", "its `region`"),
+            ("s3://bucket/a/../b", "remove these parts"),
+            ("gs://bucket/records", "only from an option"),
+            ("file://var/lib", "absolute path"),
+        ] {
+            let said = Settings::parse(uri, Layout::Recordings).unwrap_err();
+            assert!(said.contains(why) && !said.contains("planted"), "{uri}: {said}");
+        }
+    }
+
+    #[test]
+    fn side_contains_the_folders_that_its_layout_lists() {
+        let raw = |uri| Settings::parse(uri, Layout::Raw).unwrap();
+        assert!(raw("s3://b/a").contains(&raw("s3://b/a/copy?region=eu-west-1")));
+        assert!(raw("file:///a").contains(&raw("file:///a/")));
+        assert!(!raw("s3://b/a").contains(&raw("s3://b/ab")));
+        assert!(!raw("s3://b?endpoint=one").contains(&raw("s3://b?endpoint=two")));
+        assert!(!parsed("s3://b").contains(&parsed("s3://b/copy")));
+    }
+}

@@ -1,0 +1,289 @@
+//! Checks a server's settings.
+//!
+//! [`Facts::read`] asks the server; the rest is pure. Each fix is written for the server's provider: a managed server
+//! has no `alter system`.
+
+use std::collections::BTreeMap;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Finding, Level};
+use tokio_postgres::Client;
+
+use crate::admin::quoted;
+use crate::conn::translate;
+
+/// A server's settings by name, and how many slots and replication connections are in use.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    settings: BTreeMap<String, String>,
+    slots: i64,
+    senders: i64,
+    standby: bool,
+    /// The role with which driftless connects.
+    pub role: String,
+}
+
+/// The hosting provider of a server, detected from provider-specific settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Provider {
+    /// A self-hosted server, whose settings can be changed with `alter system`.
+    SelfHosted,
+    /// Amazon RDS or Aurora.
+    Rds,
+    /// Azure Database for PostgreSQL.
+    Azure,
+    /// Cloud SQL or AlloyDB.
+    Google,
+}
+
+impl Facts {
+    /// Reads the facts from the server. The stream's own `slot` does not count as used.
+    pub async fn read(client: &Client, slot: &str) -> Result<Self> {
+        let read = async {
+            let sql = "select name, setting from pg_catalog.pg_settings where name in ('server_version_num', 'wal_level', \
+                 'max_replication_slots', 'max_wal_senders', 'max_slot_wal_keep_size', 'wal_sender_timeout', \
+                 'output_plugin_libraries', 'idle_replication_slot_timeout', 'synchronous_standby_names') \
+                 or name like 'rds.%' or name like 'azure.%' or name like 'cloudsql.%' or name like 'alloydb.%'";
+            let mut settings = BTreeMap::new();
+            for row in client.query(sql, &[]).await? {
+                settings.insert(row.try_get(0)?, row.try_get(1)?);
+            }
+            let sql = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
+                 (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery()";
+            let row = client.query_one(sql, &[&slot]).await?;
+            let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
+            Ok(Self { settings, slots, senders, role: row.try_get(2)?, standby: row.try_get(3)? })
+        };
+        read.await.map_err(|error: tokio_postgres::Error| translate(&error, "read a PostgreSQL server's settings"))
+    }
+
+    fn text(&self, name: &str) -> &str {
+        self.settings.get(name).map_or("", String::as_str)
+    }
+
+    fn number(&self, name: &str) -> i64 {
+        self.text(name).parse().unwrap_or(0)
+    }
+
+    pub fn provider(&self) -> Provider {
+        let has = |prefix: &str| self.settings.keys().any(|name| name.starts_with(prefix));
+        if has("rds.") {
+            Provider::Rds
+        } else if has("azure.") {
+            Provider::Azure
+        } else if has("cloudsql.") || has("alloydb.") {
+            Provider::Google
+        } else {
+            Provider::SelfHosted
+        }
+    }
+
+    /// Returns instructions for changing the setting `name` to `value` at this provider. Set `restart` if the
+    /// change needs a restart of the server.
+    pub fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
+        let then = if restart { ", then restart the server" } else { "; select pg_reload_conf()" };
+        match self.provider() {
+            Provider::SelfHosted => format!("alter system set {name} = {value}{then}"),
+            Provider::Rds => format!("set {name} = {value} in the DB parameter group, then reboot the instance"),
+            Provider::Azure => format!("set the server parameter {name} = {value}, then restart the server"),
+            Provider::Google => format!("set the database flag {name} = {value}, then restart the instance"),
+        }
+    }
+
+    /// Returns instructions for letting driftless change `settings`, which only superusers may change by default.
+    pub fn how_to_allow(&self, settings: &str) -> String {
+        if self.number("server_version_num") < 150_000 {
+            return format!("connect as a superuser: before PostgreSQL 15 no other role may change {settings}");
+        }
+        format!("grant set on parameter {settings} to {}", quoted(&self.role))
+    }
+}
+
+/// Checks whether driftless supports the server's version.
+pub fn version(facts: &Facts) -> Finding {
+    let number = facts.number("server_version_num");
+    let (major, minor) = (number / 10_000, number % 10_000);
+    if major >= 13 {
+        Finding::note(format!("the server is PostgreSQL {major}.{minor}"))
+    } else {
+        Finding::error(format!("PostgreSQL {major}.{minor} is too old"), "use PostgreSQL 13 or later")
+    }
+}
+
+/// Checks whether driftless can follow changes with these settings.
+pub fn logical(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let level = facts.text("wal_level");
+    let fix = match facts.provider() {
+        Provider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance",
+        Provider::Google => {
+            "set the database flag cloudsql.logical_decoding = on (AlloyDB: alloydb.logical_decoding), then restart \
+             the instance"
+        }
+        Provider::SelfHosted | Provider::Azure => &facts.how_to_set("wal_level", "logical", true),
+    };
+    findings.push(match level {
+        "logical" => Finding::note("wal_level is logical"),
+        _ => Finding::error(format!("wal_level is {level}: driftless cannot follow changes"), fix),
+    });
+    if facts.standby && facts.number("server_version_num") < 160_000 {
+        findings.push(Finding::error(
+            "the server is a standby older than PostgreSQL 16: driftless can `clone` it, but cannot follow its changes",
+            "name the primary in `src`, or promote this server",
+        ));
+    }
+    // The stream's own slot does not count as used. So if all slots are in use, the stream's slot cannot be created.
+    for (name, used, level) in
+        [("max_replication_slots", facts.slots, Level::Error), ("max_wal_senders", facts.senders, Level::Warning)]
+    {
+        let most = facts.number(name);
+        findings.push(if used < most {
+            Finding::note(format!("{name} is {most}, and {used} are in use"))
+        } else {
+            let fix = facts.how_to_set(name, &(most + 10).to_string(), true);
+            Finding::new(level, format!("{name} is {most}, and all are in use"), fix)
+        });
+    }
+    if let Some(plugins) = facts.settings.get("output_plugin_libraries")
+        && !plugins.split(',').any(|name| matches!(name.trim().trim_matches(['"', '\'']), "pgoutput" | "*"))
+    {
+        findings.push(Finding::error(
+            "output_plugin_libraries lacks pgoutput, the only output plugin that driftless can read",
+            facts.how_to_set("output_plugin_libraries", "pgoutput, test_decoding", false),
+        ));
+    }
+    let timeout = facts.number("wal_sender_timeout");
+    if timeout < 5_000 {
+        let what = match timeout {
+            0 => "wal_sender_timeout is off: a dead reader keeps its slot busy until TCP times out".to_owned(),
+            _ => format!("wal_sender_timeout is {timeout} ms: a short interruption of the network ends the stream"),
+        };
+        findings.push(Finding::warning(what, facts.how_to_set("wal_sender_timeout", "'60s'", false)));
+    }
+    findings
+}
+
+/// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's
+/// `synchronous_standby_names`. Syntax: <https://www.postgresql.org/docs/current/runtime-config-replication.html>.
+pub fn waits_for(standbys: &str, application_name: &str) -> bool {
+    let is_ours = |name: &str| name == "*" || name.eq_ignore_ascii_case(application_name);
+    standbys.split('"').enumerate().any(|(index, piece)| match index % 2 {
+        0 => piece.split(|c: char| c.is_whitespace() || matches!(c, '(' | ')' | ',')).any(is_ours),
+        _ => is_ours(piece),
+    })
+}
+
+/// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
+pub fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
+    waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
+        Finding::error(
+            "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
+             hang while the destination is unreachable",
+            facts.how_to_set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
+        )
+    })
+}
+
+/// Checks the limits for the WAL of a slot. Without a limit, a stopped stream can fill the source's disk.
+pub fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // The server's limit, in MB. driftless has a limit too, but only while it runs.
+    let limit = facts.number("max_slot_wal_keep_size");
+    let needed = (max_retained >> 20).max(1);
+    if limit < 0 {
+        findings.push(Finding::warning(
+            "max_slot_wal_keep_size is -1: while driftless does not run, WAL can fill the server's disk",
+            facts.how_to_set("max_slot_wal_keep_size", &format!("'{}MB'", needed.saturating_mul(2)), false),
+        ));
+    } else if u64::try_from(limit).unwrap_or(0) < needed {
+        findings.push(Finding::warning(
+            format!(
+                "max_slot_wal_keep_size is {limit} MB, less than max_retained: the server invalidates the slot before \
+                 its WAL reaches max_retained"
+            ),
+            facts.how_to_set("max_slot_wal_keep_size", &format!("'{needed}MB'"), false),
+        ));
+    } else {
+        findings.push(Finding::note(format!("the server keeps at most {limit} MB of WAL for a slot")));
+    }
+    let idle = facts.number("idle_replication_slot_timeout");
+    if idle > 0 {
+        findings.push(Finding::warning(
+            format!(
+                "idle_replication_slot_timeout is {idle} s: if driftless stops for longer, the server invalidates the \
+                 slot, which causes a gap"
+            ),
+            facts.how_to_set("idle_replication_slot_timeout", "0", false),
+        ));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn facts(settings: &[(&str, &str)]) -> Facts {
+        let fine = [
+            ("server_version_num", "150020"),
+            ("wal_level", "logical"),
+            ("max_replication_slots", "10"),
+            ("max_wal_senders", "10"),
+            ("max_slot_wal_keep_size", "40960"),
+            ("wal_sender_timeout", "60000"),
+        ];
+        let settings = fine.iter().chain(settings).map(|&(n, v)| (n.to_owned(), v.to_owned())).collect();
+        Facts { settings, ..Facts::default() }
+    }
+
+    fn worst(findings: &[Finding]) -> (Level, String) {
+        let worst = findings.iter().max_by_key(|finding| finding.level).unwrap();
+        (worst.level, worst.advice.clone())
+    }
+
+    fn all(facts: &Facts) -> Vec<Finding> {
+        [vec![version(facts)], logical(facts), retention(facts, 20 << 30)].concat()
+    }
+
+    #[test]
+    fn bad_setting_is_reported_with_the_providers_fix() {
+        assert_eq!(worst(&all(&facts(&[]))), (Level::Note, String::new()));
+        for (settings, level, fix) in [
+            (&[("server_version_num", "120004")][..], Level::Error, "PostgreSQL 13"),
+            (&[("wal_level", "replica")], Level::Error, "alter system set wal_level = logical"),
+            (
+                &[("wal_level", "replica"), ("rds.logical_replication", "off")],
+                Level::Error,
+                "rds.logical_replication = 1",
+            ),
+            (&[("wal_level", "replica"), ("cloudsql.x", "")], Level::Error, "cloudsql.logical_decoding = on"),
+            (&[("wal_level", "replica"), ("azure.extensions", "")], Level::Error, "server parameter wal_level"),
+            (&[("max_replication_slots", "0")], Level::Error, "max_replication_slots = 10"),
+            (&[("max_wal_senders", "0")], Level::Warning, "max_wal_senders = 10"),
+            (&[("output_plugin_libraries", "test_decoding, wal2json")], Level::Error, "pgoutput, test_decoding"),
+            (&[("max_slot_wal_keep_size", "-1")], Level::Warning, "max_slot_wal_keep_size = '40960MB'"),
+            (&[("max_slot_wal_keep_size", "1024")], Level::Warning, "max_slot_wal_keep_size = '20480MB'"),
+            (&[("wal_sender_timeout", "0")], Level::Warning, "wal_sender_timeout"),
+            (&[("wal_sender_timeout", "1000")], Level::Warning, "wal_sender_timeout"),
+            (&[("idle_replication_slot_timeout", "600")], Level::Warning, "idle_replication_slot_timeout"),
+        ] {
+            let (found, said) = worst(&all(&facts(settings)));
+            assert!(found == level && said.contains(fix), "{settings:?}: {found:?} {said}");
+        }
+        for (standbys, waits) in [
+            ("", false),
+            ("*", true),
+            ("ANY 1 (*)", true),
+            ("first 2 (one, \"*\")", true),
+            ("FIRST 1 (one, \"Driftless s\")", true),
+            ("one, driftless", false),
+            ("FIRST 1 (one, \"driftless t\")", false),
+        ] {
+            let finding = synchronous(&facts(&[("synchronous_standby_names", standbys)]), "driftless s");
+            assert_eq!(finding.is_some_and(|finding| finding.level == Level::Error), waits, "{standbys}");
+        }
+        for fine in ["pgoutput", "test_decoding, pgoutput", "*"] {
+            assert_eq!(worst(&all(&facts(&[("output_plugin_libraries", fine)]))).0, Level::Note, "{fine}");
+        }
+    }
+}

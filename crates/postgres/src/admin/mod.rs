@@ -1,0 +1,29 @@
+//! Creates and checks what driftless needs at a server, and tells the operator what is wrong.
+//!
+//! - [`slot`] and [`publication`] create, inspect and drop the replication slot and the publication.
+//! - [`head`] finds the end of the server's log. [`pin`] finds a position from which the server keeps all changes.
+//! - [`database`] creates the database of a destination. [`facts`] reads the properties to compare between two servers.
+//! - [`prove`] decides whether a stream can continue from a saved position.
+//! - [`check`] runs the preflight checks, and [`unseen`] finds data that is not copied.
+//!
+//! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
+
+pub mod check;
+pub mod database;
+pub mod facts;
+pub mod head;
+pub mod pin;
+pub mod prove;
+pub mod publication;
+pub mod slot;
+pub mod unseen;
+
+mod check_settings;
+mod check_sink;
+mod check_source;
+mod history;
+
+pub(crate) use check_settings::waits_for;
+
+pub use super::name::TableName;
+pub(crate) use super::name::quoted;

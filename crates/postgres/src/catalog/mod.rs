@@ -1,0 +1,303 @@
+//! Reads table definitions from a server's catalog.
+//!
+//! Patterns select the tables. A definition says how to read a table's rows, and how to create the table elsewhere.
+//! This module refuses a table if it has no usable key, or if the server would not log its changes. One error names all
+//! refused tables. A partitioned table and its partitions count as one table.
+//!
+//! All statements are read-only. Definitions are read in a transaction of their own with an empty search path, so every
+//! name in them comes out qualified. Nothing here reads a table's contents.
+
+mod key;
+mod pattern;
+mod read;
+mod types;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Layout;
+pub use pattern::{Pattern, covers};
+use tokio_postgres::Client;
+
+use super::conn::errors::LOCKED;
+use super::conn::translate;
+use super::name::TableName;
+use super::options::Options;
+use super::shape::Shape;
+use super::{kvrow, sequence};
+
+/// Which tables of a database driftless replicates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Teleport's `kv`, in the first schema of the search path that has it.
+    Teleport,
+    /// The tables that these patterns cover, see [`covers`].
+    Raw(Vec<Pattern>),
+}
+
+impl Scope {
+    /// Returns the tables that the configuration names.
+    ///
+    /// # Errors
+    /// Config for an invalid pattern.
+    pub fn of(options: &Options) -> Result<Self> {
+        match options.layout {
+            Layout::Teleport => Ok(Self::Teleport),
+            Layout::Raw => options.tables.iter().map(|pattern| pattern.parse()).collect::<Result<_>>().map(Self::Raw),
+        }
+    }
+}
+
+/// What the caller needs the tables for. This decides which tables are refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// The caller reads the existing rows.
+    Scan,
+    /// The caller reads the rows and follows their changes. The server must log the key of every change.
+    Tail,
+    /// The caller writes rows to a destination's table. It needs only the columns, because it uses the key of the
+    /// source's table. So no table is refused; a table without a usable key gets an empty `Shape::key`.
+    Columns,
+}
+
+/// A table that cannot be replicated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// Full name of the table.
+    pub table: String,
+    /// The reason, with the statement that fixes it, if there is one.
+    pub why: String,
+}
+
+/// The tables that were found: those that can be replicated, and those that cannot.
+#[derive(Clone, Debug, Default)]
+pub struct Found {
+    /// The tables that can be replicated, sorted by name.
+    pub tables: Vec<Shape>,
+    /// The tables that cannot be replicated.
+    pub refused: Vec<Refusal>,
+}
+
+impl Found {
+    /// Returns the tables, or fails if any table cannot be replicated.
+    ///
+    /// # Errors
+    /// Config, naming all refused tables at once.
+    pub fn all(self) -> Result<Vec<Shape>> {
+        if self.refused.is_empty() {
+            return Ok(self.tables);
+        }
+        let reasons: String = self.refused.iter().map(|one| format!("{}: {}; ", one.table, one.why)).collect();
+        Err(Error::config(format!(
+            "cannot replicate {} of the tables: {reasons}fix these tables, or leave them out: add \"!schema.table\" to \
+             `tables`",
+            self.refused.len()
+        )))
+    }
+}
+
+/// Finds the tables of a scope and reads their definitions. Chooses one row format, text or binary, for all tables. Do
+/// not call it within a transaction: it begins its own.
+///
+/// # Errors
+/// Refused if a pattern matches no table that the role can see, or if Teleport's table is missing. Config if Teleport's
+/// table differs from what Teleport creates.
+pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
+    in_transaction(client, async {
+        let patterns = match scope {
+            Scope::Teleport => return teleport(client, read::kv_required(client).await?, need).await,
+            Scope::Raw(patterns) => patterns,
+        };
+        let (oids, mut refused) = read::matching(client, patterns).await?;
+        let mut found = read::tables(client, &oids, need).await?;
+        refused.append(&mut found.refused);
+        found.refused = refused;
+        let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
+        found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
+        Ok(found)
+    })
+    .await
+}
+
+/// Reads the definitions of the sink's tables that have the same names as `sources`. Each definition takes its key and
+/// row format (text or binary) from the source's table, matching columns by name. Do not call it within a transaction.
+///
+/// # Errors
+/// Config if a table lacks a column of the source's key.
+pub async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
+    in_transaction(client, async {
+        let oids = read::named(client, sources).await?;
+        let mut found = read::tables(client, &oids, Need::Columns).await?;
+        for shape in &mut found.tables {
+            let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
+            let source =
+                source.ok_or_else(|| Error::bug("cannot read the catalog: it returned an unexpected table"))?;
+            adopt_key_and_format(shape, source)?;
+        }
+        Ok(found.tables)
+    })
+    .await
+}
+
+/// Reads the definition of Teleport's table `kv` at a sink; `None` if the table does not exist. Do not call it within a
+/// transaction.
+///
+/// # Errors
+/// Config if the table differs from what Teleport creates.
+pub async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
+    in_transaction(client, async {
+        let Some(oid) = read::kv(client).await? else { return Ok(None) };
+        teleport(client, oid, Need::Scan).await?.all().map(|mut tables| tables.pop())
+    })
+    .await
+}
+
+/// Reads the definition of Teleport's table, which has the object id `oid`. The definition always says that rows are in
+/// binary form. If a server streams rows as text, [`kvrow::Kv::to_binary`] converts them.
+async fn teleport(client: &Client, oid: u32, need: Need) -> Result<Found> {
+    let mut found = read::tables(client, &[oid], need).await?;
+    for shape in &mut found.tables {
+        kvrow::Kv::of(shape)?;
+        shape.flat_key = true;
+        set_form(shape, true);
+        if shape.key.len() != 1 || shape.key.iter().any(|&column| shape.columns[column].name != "key") {
+            return Err(kvrow::not_teleports(shape, "its primary key is not the column `key`"));
+        }
+    }
+    Ok(found)
+}
+
+/// Gives the sink's table `shape` the same key and row format (text or binary) as the source's table.
+fn adopt_key_and_format(shape: &mut Shape, source: &Shape) -> Result<()> {
+    shape.flat_key = source.flat_key;
+    shape.binary = source.binary;
+    let mut key = Vec::new();
+    for column in source.key.iter().filter_map(|&index| source.columns.get(index)) {
+        key.push(shape.column(&column.name).ok_or_else(|| {
+            Error::config(format!(
+                "cannot read table {:?} of the destination: it has no column {:?}, which is part of the source's key",
+                shape.full_name(),
+                column.name
+            ))
+        })?);
+    }
+    shape.key = key;
+    for column in &mut shape.columns {
+        let like = source.columns.iter().find(|like| like.name == column.name);
+        column.binary = like.map_or(source.binary && column.sendable, |like| like.binary);
+    }
+    Ok(())
+}
+
+/// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
+/// rows in binary form. Do not call it within a transaction.
+pub async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
+    in_transaction(client, async {
+        let mut found = read::tables(client, oids, need).await?;
+        found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
+        Ok(found)
+    })
+    .await
+}
+
+/// Whether another server can read the binary form of every column, see [`Shape::portable`]. Does not check that the
+/// source can stream binary, which needs PostgreSQL 14.
+pub fn binary_is_portable(tables: &[Shape]) -> bool {
+    tables.iter().all(|shape| shape.portable)
+}
+
+/// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
+pub fn set_form(shape: &mut Shape, binary: bool) {
+    shape.binary = binary;
+    shape.columns.iter_mut().for_each(|column| column.binary = binary && column.sendable);
+}
+
+/// The state of a sequence at a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SequenceValue {
+    /// Schema, not quoted.
+    pub schema: String,
+    /// Name, not quoted.
+    pub name: String,
+    /// Difference between two values (`INCREMENT`).
+    pub increment: i64,
+    /// Least value (`MINVALUE`).
+    pub min: i64,
+    /// Greatest value (`MAXVALUE`).
+    pub max: i64,
+    /// The last value that the sequence returned, or the first one that it will return.
+    pub last_value: i64,
+    /// Whether the sequence has returned `last_value`.
+    pub is_called: bool,
+}
+
+/// The sequences that were found: those that this role may read, and the others.
+#[derive(Clone, Debug, Default)]
+pub struct Sequences {
+    /// The state of each sequence that could be read.
+    pub values: Vec<SequenceValue>,
+    /// Names of the sequences that this role may not read, quoted.
+    pub refused: Vec<String>,
+}
+
+/// Reads the state of each sequence that one of `tables` (object ids) uses, and of each standalone sequence that
+/// matches `patterns`. If the role may not read a sequence, its name goes into [`Sequences::refused`].
+pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) -> Result<Sequences> {
+    let (mut found, mut readable) = (Sequences::default(), Vec::new());
+    let mut all = read::sequences(client, tables).await?;
+    all.extend(read::free_sequences(client, patterns).await?);
+    for (sequence, may_read) in all {
+        let name = TableName::new(&*sequence.schema, &*sequence.name);
+        if may_read {
+            readable.push((name, sequence));
+        } else {
+            found.refused.push(name.to_string());
+        }
+    }
+    let names: Vec<_> = readable.iter().map(|(name, _)| name.clone()).collect();
+    let states = sequence::read_states(client, &names).await?;
+    for (name, sequence) in readable {
+        // A sequence that was just dropped is missing here.
+        let Some(now) = states.iter().find(|now| now.name == name) else { continue };
+        found.values.push(SequenceValue {
+            schema: name.schema,
+            name: name.name,
+            increment: sequence.increment,
+            min: sequence.min,
+            max: sequence.max,
+            last_value: now.last.unwrap_or(sequence.start),
+            is_called: now.last.is_some(),
+        });
+    }
+    Ok(found)
+}
+
+/// Whether a scope includes sequences that belong to no column.
+pub async fn has_free_sequences(client: &Client, scope: &Scope) -> Result<bool> {
+    let Scope::Raw(patterns) = scope else { return Ok(false) };
+    Ok(!read::free_sequences(client, patterns).await?.is_empty())
+}
+
+async fn in_transaction<T>(client: &Client, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let run = async |sql| client.batch_execute(sql).await.map_err(|error| translate(&error, "read the catalog"));
+    run("begin isolation level repeatable read read only").await?;
+    let result = work.await;
+    // If the connection is gone, the rollback fails too. Then return the first error, which says what happened.
+    let end = run("rollback").await;
+    match result {
+        Err(error) if error.code() == Some(LOCKED) => Err(locked(client).await.unwrap_or(error)),
+        result => result.and_then(|result| end.map(|()| result)),
+    }
+}
+
+/// Returns an error that names the exclusively locked tables and the processes that hold the locks. Such a lock also
+/// blocks reading a table's definition. `None` if the locks are gone.
+async fn locked(client: &Client) -> Option<Error> {
+    let sql = "select string_agg(format('%s by process %s', l.relation::regclass, l.pid), ', ') \
+         from pg_locks l join pg_class c on c.oid = l.relation and c.relkind in ('r', 'p') \
+         where l.granted and l.mode = 'AccessExclusiveLock' and l.pid <> pg_backend_pid() \
+           and l.database = (select oid from pg_database where datname = current_database())";
+    let tables: String = client.query_one(sql, &[]).await.ok()?.try_get(0).ok()?;
+    Some(Error::transient(format!(
+        "cannot read the table definitions: other processes have locked {tables}; wait for the locks to be released, \
+         or end those processes with pg_terminate_backend"
+    )))
+}

@@ -1,0 +1,441 @@
+//! Holds the statements that read the catalog, and converts the rows that they return.
+
+use std::collections::BTreeMap;
+
+use driftless_core::error::{Error, Result};
+use tokio_postgres::types::{FromSql, ToSql};
+use tokio_postgres::{Client, Row};
+
+use super::super::conn::translate;
+use super::super::name;
+use super::super::shape::{Column, Constraint, Generated, Identity, Index, Sequence, Shape};
+use super::key::{self, Candidate};
+use super::pattern::{Pattern, covers};
+use super::types::Types;
+use super::{Found, Need, Refusal};
+
+const TABLES: &str = "
+select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relreplident::text, c.relpersistence = 'u',
+  case when c.relkind = 'p' then pg_get_partkeydef(c.oid) end,
+  (select count(*) from pg_partition_tree(c.oid) where level > 0),
+  array(select p.relid::regclass::text from pg_partition_tree(c.oid) p join pg_class l on l.oid = p.relid
+    where p.isleaf and p.level > 0 and (l.relreplident <> c.relreplident
+      or l.relreplident = 'i' and not exists (select from pg_index i
+        where i.indrelid = l.oid and i.indisreplident and exists (select from pg_partition_ancestors(i.indexrelid) a
+          join pg_index r on r.indexrelid = a.relid where r.indrelid = c.oid and r.indisreplident)))),
+  coalesce((select string_agg(quote_ident(o.name) || '=' || quote_literal(o.value), ', ' order by o.place)
+    from pg_options_to_table(c.reloptions) with ordinality as o(name, value, place)), ''),
+  (select coalesce(string_agg(f.relfilenode::text, ' ' order by f.oid), '') from pg_class f
+    where f.oid = any(array(select relid::oid from pg_partition_tree(c.oid)) || c.oid) and f.relfilenode not in (0, f.oid)),
+  array(select inhparent::regclass::text from pg_inherits where inhrelid = c.oid and not c.relispartition order by inhseqno),
+  (select array[l.oid, l.relfilenode, l.reltoastrelid] from pg_class l where l.oid = coalesce(
+    (select relid::oid from pg_partition_tree(c.oid) where isleaf order by 1 limit 1), c.oid))
+from pg_class c join pg_namespace n on n.oid = c.relnamespace
+where c.oid = any($1) order by 2, 3";
+
+const COLUMNS: &str = "
+with tab as materialized (
+  select r.oid, coalesce((select relid::oid from pg_partition_tree(r.oid) where isleaf order by 1 limit 1), r.oid) as leaf
+  from unnest($1::oid[]) r(oid))
+select a.attrelid, a.attnum, a.attname::text, a.atttypid, a.atttypmod, format_type(a.atttypid, a.atttypmod),
+  a.attnotnull, nullif(a.attidentity, '')::text, nullif(a.attgenerated, '')::text, pg_get_expr(d.adbin, d.adrelid),
+  case when a.attcollation <> t.typcollation then quote_ident(cn.nspname) || '.' || quote_ident(co.collname) end,
+  case when a.attstorage <> t.typstorage then case a.attstorage
+    when 'p' then 'plain' when 'e' then 'external' when 'x' then 'extended' else 'main' end end,
+  getdatabaseencoding() = 'UTF8' and coalesce(co.oid in (950, 951) or co.collname = 'ucs_basic'
+    or co.collprovider = 'b' or co.oid = 100 and (
+      coalesce(to_jsonb(db)->>'datlocprovider', 'c') = 'b'
+      or coalesce(to_jsonb(db)->>'datlocprovider', 'c') = 'c' and db.datcollate in ('C', 'POSIX')), false),
+  (select array_to_string(o.attmissingval, '') from pg_attribute o where o.atthasmissing and o.attname = a.attname
+    and o.attrelid = tab.leaf),
+  a.xmin::text::int8
+from tab join pg_attribute a on a.attrelid = tab.oid
+  join pg_type t on t.oid = a.atttypid
+  join pg_database db on db.datname = current_database()
+  left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
+  left join pg_collation co on co.oid = a.attcollation
+  left join pg_namespace cn on cn.oid = co.collnamespace
+where a.attnum > 0 and not a.attisdropped order by a.attrelid, a.attnum";
+
+const INDEXES: &str = "
+select i.indrelid, c.relname::text, i.indisprimary, i.indisreplident, i.indisunique, i.indimmediate,
+  i.indpred is not null, i.indisvalid, i.indkey::int2[], i.indnkeyatts::int4, pg_get_indexdef(i.indexrelid),
+  exists(select from pg_constraint k where k.conindid = i.indexrelid and k.conrelid = i.indrelid
+    and k.contype in ('p', 'u', 'x'))
+from pg_index i join pg_class c on c.oid = i.indexrelid
+where i.indrelid = any($1) order by i.indrelid, c.relname";
+
+const CONSTRAINTS: &str = "
+select conrelid, conname::text, contype::text, pg_get_constraintdef(oid)
+from pg_constraint where conrelid = any($1) and contype in ('p', 'u', 'c', 'x') order by conrelid, contype <> 'p', conname";
+
+const SEQUENCES: &str = "
+select a.attrelid, a.attname::text, n.nspname::text, c.relname::text, bool_or(d.kind = 'i'), bool_or(d.kind in ('a', 'i')),
+  format_type(q.seqtypid, null), q.seqstart, q.seqincrement, q.seqmin, q.seqmax, q.seqcache, q.seqcycle,
+  coalesce(bool_and(has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')), false)
+from (
+    select refobjid as tab, refobjsubid as att, objid as seq, deptype::text as kind from pg_depend
+    where classid = 'pg_class'::regclass and refclassid = 'pg_class'::regclass and deptype in ('a', 'i')
+  union all
+    select ad.adrelid, ad.adnum, refobjid, 'n' from pg_depend join pg_attrdef ad on ad.oid = objid
+    where classid = 'pg_attrdef'::regclass and refclassid = 'pg_class'::regclass and deptype = 'n') d
+  join pg_class c on c.oid = d.seq and c.relkind = 'S'
+  join pg_namespace n on n.oid = c.relnamespace
+  join pg_sequence q on q.seqrelid = c.oid
+  join pg_attribute a on a.attrelid = d.tab and a.attnum = d.att
+where d.tab = any($1)
+group by a.attrelid, a.attnum, a.attname, n.nspname, c.relname, q.seqtypid, q.seqstart, q.seqincrement, q.seqmin, q.seqmax,
+  q.seqcache, q.seqcycle
+order by a.attrelid, a.attnum";
+
+/// Finds standalone sequences, which no column owns or uses. Returns the same columns as [`SEQUENCES`].
+const FREE: &str = "
+select 0::oid, ''::text, n.nspname::text, c.relname::text, false, false, format_type(q.seqtypid, null), q.seqstart,
+  q.seqincrement, q.seqmin, q.seqmax, q.seqcache, q.seqcycle,
+  has_schema_privilege(n.oid, 'usage') and has_sequence_privilege(c.oid, 'select')
+from pg_sequence q join pg_class c on c.oid = q.seqrelid join pg_namespace n on n.oid = c.relnamespace
+where c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')
+  and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype in ('a', 'i', 'e'))
+  and not exists (select from pg_depend where refclassid = 'pg_class'::regclass and refobjid = c.oid
+    and classid = 'pg_attrdef'::regclass)
+order by 3, 4";
+
+/// Finds the extensions on which the tables `$1` depend, for example because a default calls an extension's function.
+const EXTENSIONS: &str = "
+with part as materialized (
+    select adrelid as tab, 'pg_attrdef'::regclass::oid as class, oid from pg_attrdef where adrelid = any($1)
+  union all
+    select conrelid, 'pg_constraint'::regclass, oid from pg_constraint where conrelid = any($1) and contype <> 'f'
+  union all
+    select indrelid, 'pg_class'::regclass, indexrelid from pg_index where indrelid = any($1)
+  union all
+    select oid, 'pg_class'::regclass, oid from pg_class where oid = any($1)),
+  brought as materialized (
+    select d.classid, d.objid, e.extname::text as name, n.nspname::text as schema
+    from pg_depend d join pg_extension e on e.oid = d.refobjid join pg_namespace n on n.oid = e.extnamespace
+    where d.deptype = 'e')
+select distinct part.tab, brought.name, brought.schema
+from brought join pg_depend d on d.refclassid = brought.classid and d.refobjid = brought.objid
+  join part on part.class = d.classid and part.oid = d.objid
+order by 1, 2";
+
+const NAMES: &str = "
+select c.oid, n.nspname::text, c.relname::text, c.relkind::text, c.relispartition,
+  array(select inhparent from pg_inherits where inhrelid = c.oid and n.nspname !~ '^_timescaledb_')
+from pg_class c join pg_namespace n on n.oid = c.relnamespace
+where c.relkind in ('r', 'p', 'v', 'm', 'f') and c.relpersistence <> 't'
+  and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless')
+order by 2, 3";
+
+pub(super) fn get<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T> {
+    row.try_get(index).map_err(|_| Error::corrupt(format!("cannot read the catalog: column {index} has a wrong type")))
+}
+
+/// Returns the value of a column that holds one letter.
+pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
+    Ok(get::<&str>(row, index)?.chars().next().unwrap_or_default())
+}
+
+pub(super) async fn query(client: &Client, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+    client.query(sql, parameters).await.map_err(|error| translate(&error, "read the catalog"))
+}
+
+async fn one(client: &Client, sql: &str) -> Result<Row> {
+    client.query_one(sql, &[]).await.map_err(|error| translate(&error, "read the catalog"))
+}
+
+/// Returns `server_version_num`.
+pub(super) async fn version(client: &Client) -> Result<u32> {
+    let row = one(client, "select current_setting('server_version_num')::int4").await?;
+    Ok(get::<i32>(&row, 0)?.unsigned_abs())
+}
+
+/// Returns the object id of Teleport's table `kv`; `None` if no schema of the search path has it. Call it before
+/// [`tables`], which empties the search path.
+pub(super) async fn kv(client: &Client) -> Result<Option<u32>> {
+    get(&one(client, "select to_regclass('kv')::oid").await?, 0)
+}
+
+/// Returns the object id of Teleport's table `kv`. Fails if no schema of the search path has it.
+pub(super) async fn kv_required(client: &Client) -> Result<u32> {
+    let row = one(client, "select to_regclass('kv')::oid, current_database()::text").await?;
+    get::<Option<u32>>(&row, 0)?.ok_or_else(|| {
+        let database: &str = get(&row, 1).unwrap_or_default();
+        Error::refused(format!(
+            "cannot read database {database:?}: no schema of the search path has a table kv, so this database holds \
+             no Teleport backend; check the database and the search_path in the connection string, or use layout: raw"
+        ))
+    })
+}
+
+/// Returns the object ids of the tables that the patterns cover, and of the tables that inherit from them. A
+/// partitioned table counts as one table.
+///
+/// Also returns a refusal for each view, foreign table or table partition that a pattern names exactly. A table
+/// partition that only matches a pattern is refused if no pattern covers its root table.
+pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(Vec<u32>, Vec<Refusal>)> {
+    let rows = query(client, NAMES, &[]).await?;
+    let (mut oids, mut refused) = (Vec::new(), Vec::new());
+    let mut used = vec![false; patterns.len()];
+    for row in &rows {
+        let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
+        let (kind, partition): (char, bool) = (letter(row, 3)?, get(row, 4)?);
+        let mut exact = false;
+        for (pattern, used) in patterns.iter().zip(&mut used) {
+            if pattern.matches(schema, name) {
+                (*used, exact) = (true, exact || pattern.is_exact());
+            }
+        }
+        if !covers(patterns, schema, name) {
+            continue;
+        }
+        let why = match kind {
+            _ if partition => PARTITION,
+            'r' | 'p' => "",
+            'f' => "it is a foreign table, whose rows are stored elsewhere",
+            _ => "it is a view",
+        };
+        match why {
+            "" => oids.push(get(row, 0)?),
+            why if exact => refused.push(Refusal { table: name::text(schema, name), why: why.into() }),
+            _ => {}
+        }
+    }
+    // An exclusion may match nothing, because its table may have been dropped.
+    if let Some((pattern, _)) = patterns.iter().zip(&used).find(|(pattern, used)| !**used && !pattern.excludes()) {
+        let why = format!("{:?} matches no table that this role can see", pattern.to_string());
+        return Err(Error::refused(why).during("find the tables to replicate"));
+    }
+    add_children(&rows, patterns, &mut oids)?;
+    let mut tables = Vec::with_capacity(oids.len());
+    for row in &rows {
+        let (oid, schema, name): (u32, &str, &str) = (get(row, 0)?, get(row, 1)?, get(row, 2)?);
+        let (is_table, partition): (bool, bool) = (matches!(letter(row, 3)?, 'r' | 'p'), get(row, 4)?);
+        let (covered, table) = (oids.contains(&oid), name::text(schema, name));
+        if covered && is_table && !partition {
+            tables.push(oid);
+        }
+        // A partition is copied through its root table. If no pattern covers the root, refuse the partition: otherwise
+        // a `*` would silently skip its rows.
+        let lacks_root = partition && !covered && covers(patterns, schema, name);
+        if lacks_root && !refused.iter().any(|known| known.table == table) {
+            refused.push(Refusal { table, why: PARTITION.into() });
+        }
+    }
+    Ok((tables, refused))
+}
+
+const PARTITION: &str = "it is a partition; name its partitioned table instead";
+
+/// Adds to `oids` all partitions and inheriting tables of the tables in `oids`, because a query of a table also returns
+/// their rows. Skips tables that a pattern excludes.
+fn add_children(rows: &[Row], patterns: &[Pattern], oids: &mut Vec<u32>) -> Result<()> {
+    loop {
+        let before = oids.len();
+        for row in rows {
+            let (oid, parents): (u32, Vec<u32>) = (get(row, 0)?, get(row, 5)?);
+            let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
+            if patterns.iter().any(|pattern| pattern.excludes() && pattern.matches(schema, name)) {
+                continue;
+            }
+            if !oids.contains(&oid) && parents.iter().any(|parent| oids.contains(parent)) {
+                oids.push(oid);
+            }
+        }
+        if oids.len() == before {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the object ids of the existing tables that have the same names as `shapes`.
+pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>> {
+    let rows = query(client, NAMES, &[]).await?;
+    let mut oids = Vec::new();
+    for row in &rows {
+        let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
+        let is_named = shapes.iter().any(|shape| shape.schema == schema && shape.name == name);
+        if matches!(letter(row, 3)?, 'r' | 'p') && is_named {
+            oids.push(get(row, 0)?);
+        }
+    }
+    Ok(oids)
+}
+
+/// Reads the definitions of the tables `oids`, sorted by name. Empties the search path for the rest of the transaction.
+pub(super) async fn tables(client: &Client, oids: &[u32], need: Need) -> Result<Found> {
+    let empty = client.batch_execute("set local search_path to ''").await;
+    empty.map_err(|error| translate(&error, "read the catalog"))?;
+    let columns = query(client, COLUMNS, &[&oids]).await?;
+    let type_oids: Vec<u32> = columns.iter().map(|row| get(row, 3)).collect::<Result<_>>()?;
+    let types = Types::read(client, type_oids).await?;
+    let mut parts: BTreeMap<u32, Parts> = BTreeMap::new();
+    let of = |row: &Row| get::<u32>(row, 0);
+    for row in &columns {
+        parts.entry(of(row)?).or_default().column(row, &types)?;
+    }
+    for row in &query(client, INDEXES, &[&oids]).await? {
+        parts.entry(of(row)?).or_default().index(row)?;
+    }
+    for row in &query(client, CONSTRAINTS, &[&oids]).await? {
+        let constraint = Constraint { name: get(row, 1)?, kind: letter(row, 2)?, definition: get(row, 3)? };
+        parts.entry(of(row)?).or_default().shape.constraints.push(constraint);
+    }
+    for row in &query(client, SEQUENCES, &[&oids]).await? {
+        parts.entry(of(row)?).or_default().shape.sequences.push(sequence(row)?);
+    }
+    for row in &query(client, EXTENSIONS, &[&oids]).await? {
+        parts.entry(of(row)?).or_default().shape.extensions.push((get(row, 1)?, get(row, 2)?));
+    }
+    let mut found = Found::default();
+    for row in &query(client, TABLES, &[&oids]).await? {
+        match parts.remove(&of(row)?).unwrap_or_default().finish(row, need)? {
+            Ok(shape) => found.tables.push(shape),
+            Err(refusal) => found.refused.push(refusal),
+        }
+    }
+    Ok(found)
+}
+
+/// Reads the sequences that the tables `oids` use, and whether this role may read each.
+pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequence, bool)>> {
+    let rows = query(client, SEQUENCES, &[&oids]).await?;
+    rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect()
+}
+
+/// Reads the sequences that the patterns cover and that belong to no column, and whether this role may read each.
+pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Result<Vec<(Sequence, bool)>> {
+    if patterns.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows = query(client, FREE, &[]).await?;
+    let mut all: Vec<_> = rows.iter().map(|row| Ok((sequence(row)?, get(row, 13)?))).collect::<Result<_>>()?;
+    all.retain(|(one, _)| covers(patterns, &one.schema, &one.name));
+    Ok(all)
+}
+
+/// The parts of a table's definition that are collected before its key is chosen.
+#[derive(Default)]
+struct Parts {
+    shape: Shape,
+    /// The table's indexes, one of which may become its key.
+    candidates: Vec<Candidate>,
+    not_portable: bool,
+}
+
+impl Parts {
+    fn column(&mut self, row: &Row, types: &Types) -> Result<()> {
+        let type_oid: u32 = get(row, 3)?;
+        let (base_oid, base) = types.base(type_oid);
+        let base = base.ok_or_else(|| Error::corrupt("cannot read the catalog: a column's type does not exist"))?;
+        let identity: Option<&str> = get(row, 7)?;
+        let generated: Option<&str> = get(row, 8)?;
+        let column = Column {
+            name: get(row, 2)?,
+            number: get(row, 1)?,
+            type_oid,
+            typmod: get(row, 4)?,
+            type_name: get(row, 5)?,
+            not_null: get(row, 6)?,
+            identity: identity.and_then(|letter| letter.chars().next()),
+            default: get(row, 9)?,
+            older: get(row, 13)?,
+            altered: u32::try_from(get::<i64>(row, 14)?).unwrap_or_default(),
+            collation: get(row, 10)?,
+            storage: get(row, 11)?,
+            bytewise: get(row, 12)?,
+            binary: false,
+            sendable: base.send.is_some(),
+            output: base.output.clone(),
+            send: base.send.clone(),
+            domain_over: (base_oid != type_oid).then(|| base.sql.clone()),
+            category: base.category,
+            base_oid,
+            array_oid: base.array,
+        };
+        types.add_needed(type_oid, &mut self.shape.types, &mut self.shape.unsupported);
+        if let Some(generated) = generated {
+            self.shape.generated.push(Generated { column, is_virtual: generated == "v" });
+        } else {
+            self.not_portable |= !types.is_portable(type_oid);
+            self.shape.columns.push(column);
+        }
+        Ok(())
+    }
+
+    fn index(&mut self, row: &Row) -> Result<()> {
+        let mut columns: Vec<i16> = get(row, 8)?;
+        columns.truncate(usize::try_from(get::<i32>(row, 9)?).unwrap_or_default());
+        let candidate = Candidate {
+            name: get(row, 1)?,
+            primary: get(row, 2)?,
+            identity: get(row, 3)?,
+            unique: get(row, 4)?,
+            immediate: get(row, 5)?,
+            partial: get(row, 6)?,
+            valid: get(row, 7)?,
+            columns,
+        };
+        let belongs_to_constraint: bool = get(row, 11)?;
+        if !candidate.valid {
+            // The build of this index has failed or is still running, so the index may not cover all rows.
+            self.shape.invalid.push(candidate.name.clone());
+        } else if !belongs_to_constraint {
+            let index = Index { name: candidate.name.clone(), unique: candidate.unique, definition: get(row, 10)? };
+            self.shape.indexes.push(index);
+        }
+        if candidate.identity {
+            self.shape.identity_index = Some(candidate.name.clone());
+        }
+        self.candidates.push(candidate);
+        Ok(())
+    }
+
+    fn finish(self, row: &Row, need: Need) -> Result<Result<Shape, Refusal>> {
+        let Self { mut shape, candidates, not_portable } = self;
+        shape.oid = get(row, 0)?;
+        shape.schema = get(row, 1)?;
+        shape.name = get(row, 2)?;
+        shape.identity = match letter(row, 4)? {
+            'f' => Identity::Full,
+            'i' => Identity::Index,
+            'n' => Identity::Nothing,
+            _ => Identity::Default,
+        };
+        shape.unlogged = get(row, 5)?;
+        shape.partition_key = get(row, 6)?;
+        shape.partitions = usize::try_from(get::<i64>(row, 7)?).unwrap_or_default();
+        shape.options = get(row, 9)?;
+        shape.rewritten = get(row, 10)?;
+        shape.parents = get(row, 11)?;
+        shape.heap = get::<Vec<u32>>(row, 12)?.try_into().unwrap_or_default();
+        shape.portable = !not_portable;
+        let mismatched_partitions: Vec<String> = get(row, 8)?;
+        let key = match key::choose(&shape, &candidates, &mismatched_partitions, need == Need::Tail) {
+            Ok(key) => key,
+            Err(_) if need == Need::Columns => return Ok(Ok(shape)),
+            Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why })),
+        };
+        shape.key_index = key.name.clone();
+        let index_of = |number: &i16| shape.columns.iter().position(|column| column.number == *number);
+        shape.key = key.columns.iter().filter_map(index_of).collect();
+        Ok(Ok(shape))
+    }
+}
+
+fn sequence(row: &Row) -> Result<Sequence> {
+    Ok(Sequence {
+        column: get(row, 1)?,
+        schema: get(row, 2)?,
+        name: get(row, 3)?,
+        identity: get(row, 4)?,
+        owned: get(row, 5)?,
+        type_name: get(row, 6)?,
+        start: get(row, 7)?,
+        increment: get(row, 8)?,
+        min: get(row, 9)?,
+        max: get(row, 10)?,
+        cache: get(row, 11)?,
+        cycle: get(row, 12)?,
+    })
+}

@@ -1,0 +1,225 @@
+//! Shows the rows of PostgreSQL tables as columns with JSON values. Pure.
+//!
+//! A body (an encoded row) holds each value in text or binary form. The `send` functions in PostgreSQL's
+//! `src/backend/utils/adt` define the binary forms. For the types in [`TYPES`], both forms give the same JSON. A value
+//! of any other type is not decoded: the JSON shows its text, or the bytes of its binary form. A value that JSON cannot
+//! hold, such as `NaN` or `infinity`, is null.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use driftless_core::convert::columns::{Columns, Description, Type, bytes, text};
+use driftless_core::error::Result;
+use driftless_core::model::{Row, Table};
+use fallible_iterator::FallibleIterator as _;
+use serde_json::Value as Json;
+
+use super::rowcodec::{self, Value};
+use super::shape::{Column, Shapes};
+
+const JSONB: u32 = 3802;
+const NUMERIC: u32 = 1700;
+
+/// The object ids of a type and of its array type, and how its values are shown.
+const TYPES: &[(u32, u32, Type)] = &[
+    (16, 1000, Type::Boolean),
+    (17, 1001, Type::Bytes),
+    (19, 1003, Type::Text),
+    (20, 1016, Type::Int64),
+    (21, 1005, Type::Int16),
+    (23, 1007, Type::Int32),
+    (25, 1009, Type::Text),
+    (114, 199, Type::Json),
+    (142, 143, Type::Text),
+    (700, 1021, Type::Float),
+    (701, 1022, Type::Double),
+    (1042, 1014, Type::Text),
+    (1043, 1015, Type::Text),
+    (1082, 1182, Type::Date),
+    (1083, 1183, Type::Time),
+    (1114, 1115, Type::Timestamp),
+    (1184, 1185, Type::ZonedTimestamp),
+    (NUMERIC, 1231, Type::Text),
+    (2950, 2951, Type::Uuid),
+    (JSONB, 3807, Type::Json),
+];
+
+/// PostgreSQL counts time from the year 2000, which is this many days after 1970.
+const DAYS_TO_2000: i64 = 10_957;
+const DAY: i64 = 86_400_000_000;
+
+/// Decodes the rows of any PostgreSQL table into JSON columns.
+#[derive(Default)]
+pub(super) struct PgColumns(Shapes);
+
+impl Columns for PgColumns {
+    fn describe(&self, table: &Arc<Table>) -> Result<Description> {
+        if table.is_pseudo() {
+            let columns = vec![("name".into(), Type::Text), ("last_value".into(), Type::Text)];
+            return Ok(Description { name: table.name.clone(), columns, key: vec![0], ..Description::default() });
+        }
+        let shape = self.0.get(table)?;
+        let layout: Vec<_> = shape.columns.iter().map(|one| (&one.name, one.type_oid, one.binary)).collect();
+        Ok(Description {
+            schema: shape.schema.clone(),
+            name: shape.name.clone(),
+            columns: shape.columns.iter().map(|column| (column.name.clone(), type_of(column))).collect(),
+            key: shape.key.clone(),
+            signature: serde_json::json!([layout, shape.key]).to_string(),
+        })
+    }
+
+    fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Json>> {
+        if table.is_pseudo() {
+            return Ok(vec![text(key)]);
+        }
+        let shape = self.0.get(table)?;
+        let columns = rowcodec::key_columns(&shape, key).zip(&shape.key);
+        // If JSON cannot hold a key's value, show its text. As null, `infinity` and `-infinity` would be the same key.
+        let exact = |column: &Column, value| json(column, value, column.binary).unwrap_or_else(|| text(value));
+        columns.map(|(value, index)| Ok(exact(&shape.columns[*index], value?))).collect()
+    }
+
+    fn values(&self, row: Row<'_>) -> Result<Vec<Json>> {
+        if row.table.is_pseudo() {
+            return Ok(vec![text(row.key), text(row.body)]);
+        }
+        let shape = self.0.get(row.table)?;
+        let shown = |column, value: Value<'_>| json(column, value.bytes()?, matches!(value, Value::Binary(_)));
+        let values = rowcodec::Columns::expect(row.body, shape.columns.len())?.zip(&shape.columns);
+        values.map(|(value, column)| Ok(shown(column, value?).unwrap_or_default())).collect()
+    }
+
+    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+        super::convert::fill(&self.0, older, patch, out)
+    }
+}
+
+/// Returns the object id of the column's type, or of its base type if it is a domain.
+fn oid(column: &Column) -> u32 {
+    if column.base_oid == 0 { column.type_oid } else { column.base_oid }
+}
+
+fn type_of(column: &Column) -> Type {
+    let oid = oid(column);
+    match TYPES.iter().find(|(own, array, _)| *own == oid || (*array == oid && column.binary)) {
+        Some((own, _, kind)) if *own == oid => *kind,
+        Some((_, _, element)) => Type::List(element),
+        // The binary form of enums and string types is their text.
+        None if !column.binary || matches!(column.category, 'E' | 'S') => Type::Text,
+        None => Type::Bytes,
+    }
+}
+
+fn json(column: &Column, value: &[u8], is_binary: bool) -> Option<Json> {
+    if is_binary { of_binary(type_of(column), oid(column), value) } else { of_text(type_of(column), value) }
+}
+
+fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
+    let int32 = || value.try_into().ok().map(i32::from_be_bytes);
+    let int64 = || value.try_into().ok().map(i64::from_be_bytes);
+    // The smallest and the largest number mean `-infinity` and `infinity`.
+    let since_1970 = || int64().filter(|at| *at != i64::MIN)?.checked_add(DAYS_TO_2000 * DAY);
+    Some(match kind {
+        Type::Boolean => (value == [1]).into(),
+        Type::Int16 => i16::from_be_bytes(value.try_into().ok()?).into(),
+        Type::Int32 => int32()?.into(),
+        Type::Int64 | Type::Time => int64()?.into(),
+        // Go through the shortest text, so that 0.1 does not become 0.10000000149.
+        Type::Float => return of_text(kind, f32::from_be_bytes(value.try_into().ok()?).to_string().as_bytes()),
+        Type::Double => serde_json::Number::from_f64(f64::from_be_bytes(value.try_into().ok()?))?.into(),
+        Type::Text if oid == NUMERIC => numeric(value)?.into(),
+        // Skip the version byte of `jsonb`.
+        Type::Json if oid == JSONB => text(value.get(1..)?),
+        Type::Text | Type::Json => text(value),
+        Type::Bytes => bytes(value),
+        Type::Uuid => uuid::Uuid::from_slice(value).ok()?.to_string().into(),
+        Type::Date => (i64::from(int32().filter(|days| ![i32::MIN, i32::MAX].contains(days))?) + DAYS_TO_2000).into(),
+        Type::Timestamp => since_1970()?.into(),
+        Type::ZonedTimestamp => jiff::Timestamp::from_microsecond(since_1970()?).ok()?.to_string().into(),
+        Type::List(element) => {
+            let array = postgres_protocol::types::array_from_sql(value).ok()?;
+            let one =
+                |value: Option<&[u8]>| Ok(value.and_then(|value| of_binary(*element, array.element_type(), value)));
+            array.values().map(one).collect::<Vec<_>>().ok()?.into()
+        }
+    })
+}
+
+fn of_text(kind: Type, value: &[u8]) -> Option<Json> {
+    let Ok(form) = std::str::from_utf8(value) else { return Some(text(value)) };
+    let in_utc = |time: &str| format!("{time}Z").parse().ok().map(jiff::Timestamp::as_microsecond);
+    Some(match kind {
+        Type::Boolean => (form == "t").into(),
+        Type::Int16 | Type::Int32 | Type::Int64 => form.parse::<i64>().ok()?.into(),
+        Type::Float | Type::Double => serde_json::Number::from_f64(form.parse().ok()?)?.into(),
+        Type::Bytes => {
+            let pairs = form.strip_prefix("\\x")?.as_bytes().chunks(2);
+            let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+            bytes(&pairs.map(byte).collect::<Option<Vec<u8>>>()?)
+        }
+        Type::Date => in_utc(&format!("{form} 00:00"))?.div_euclid(DAY).into(),
+        Type::Time => in_utc(&format!("1970-01-01 {form}"))?.into(),
+        Type::Timestamp => in_utc(form)?.into(),
+        Type::ZonedTimestamp => form.parse::<jiff::Timestamp>().ok()?.to_string().into(),
+        Type::Text | Type::Json | Type::Uuid | Type::List(_) => text(value),
+    })
+}
+
+/// Converts a binary `numeric` to text. The input is a list of 16-bit numbers: digit count, weight of the first digit,
+/// sign, decimal places, and then the digits in base 10 000.
+fn numeric(value: &[u8]) -> Option<String> {
+    let words: Vec<u16> = value.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
+    let ([_, weight, sign, places], digits) = words.split_first_chunk()?;
+    let mut out = match sign {
+        0 => String::new(),
+        0x4000 => "-".to_owned(),
+        0xd000 => return Some("Infinity".into()),
+        0xf000 => return Some("-Infinity".into()),
+        _ => return Some("NaN".into()),
+    };
+    let weight = i32::from(weight.cast_signed());
+    let digit = |power: i32| usize::try_from(weight - power).ok().and_then(|at| digits.get(at)).copied().unwrap_or(0);
+    write!(out, "{}", digit(weight.max(0))).ok()?;
+    (0..weight).rev().try_for_each(|power| write!(out, "{:04}", digit(power))).ok()?;
+    if *places > 0 {
+        let end = out.len() + 1 + usize::from(*places);
+        out.push('.');
+        (1..=i32::from(places.div_ceil(4))).try_for_each(|place| write!(out, "{:04}", digit(-place))).ok()?;
+        out.truncate(end);
+    }
+    Some(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_numeric_keeps_all_its_digits() {
+        let shown = |words: &[u16]| numeric(&words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<_>>());
+        assert_eq!(shown(&[0, 0, 0, 0]).unwrap(), "0");
+        assert_eq!(shown(&[3, 1, 0x4000, 2, 1, 2345, 6700]).unwrap(), "-12345.67");
+        assert_eq!(shown(&[1, 2, 0, 0, 7]).unwrap(), "700000000");
+        assert_eq!(shown(&[1, 0xfffe, 0, 5, 1000]).unwrap(), "0.00001");
+        assert_eq!(shown(&[0, 0]), None);
+    }
+
+    #[test]
+    fn text_and_binary_forms_give_the_same_value() {
+        let second_day = (DAY + 1_500_000).to_be_bytes();
+        let cases: [(Type, &str, &[u8]); 8] = [
+            (Type::Boolean, "t", &[1]),
+            (Type::Int16, "-2", &[0xff, 0xfe]),
+            (Type::Float, "0.1", &0.1_f32.to_be_bytes()),
+            (Type::Bytes, "\\x00ff", &[0, 0xff]),
+            (Type::Date, "1999-12-31", &(-1_i32).to_be_bytes()),
+            (Type::Time, "00:00:01.5", &1_500_000_i64.to_be_bytes()),
+            (Type::Timestamp, "2000-01-02 00:00:01.5", &second_day),
+            (Type::ZonedTimestamp, "2000-01-02 01:00:01.5+01", &second_day),
+        ];
+        for (kind, form, binary) in cases {
+            assert_eq!(of_text(kind, form.as_bytes()).unwrap(), of_binary(kind, 0, binary).unwrap(), "{kind:?}");
+        }
+    }
+}

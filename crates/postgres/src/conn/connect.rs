@@ -1,0 +1,276 @@
+//! Opens an authenticated connection to an endpoint: tries each server, with or without TLS, then logs in.
+//!
+//! Driver sessions and replication connections use the same code up to the login. As in libpq, driftless tries the next
+//! server if a server is unreachable, is starting up or does not match `target_session_attrs`. If a server refuses the
+//! login, driftless tries no other server. If the TLS handshake fails or `pg_hba.conf` refuses the connection (28000),
+//! `sslmode` may allow a second attempt with TLS switched off or on. After a wrong password driftless skips that
+//! second attempt, because it could send the password unencrypted.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::timing::Limits;
+use driftless_core::yaml::Secret;
+use tokio_postgres::Client;
+
+use crate::conn::auth::Credentials;
+use crate::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
+use crate::conn::dial::{self, Encryption, Failure};
+use crate::conn::login::{DriverLogin, Login, Role, WireLogin};
+use crate::conn::replication::ReplicationConn;
+use crate::conn::session::Session;
+use crate::conn::spare::{Borrowed, Spare};
+use crate::conn::stream::Stream;
+use crate::conn::tls::TlsSetup;
+use crate::conn::{passfile, service, token};
+use crate::options::{AuthMode, Options};
+
+/// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
+#[derive(Clone)]
+pub struct Endpoint(Arc<Inner>);
+
+struct Inner {
+    info: ConnInfo,
+    auth: AuthMode,
+    application_name: String,
+    /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
+    configured: Option<Secret>,
+    spare: Spare<Client>,
+    limits: Limits,
+}
+
+impl Endpoint {
+    /// Creates the endpoint from the connection string. The process environment supplies what the string leaves out.
+    pub fn new(options: &Options) -> Result<Self> {
+        Self::of(options, &options.conn_string)
+    }
+
+    /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
+    pub fn feed(options: &Options) -> Result<Self> {
+        Self::of(options, options.change_feed_conn_string.as_ref().unwrap_or(&options.conn_string))
+    }
+
+    fn of(options: &Options, conn_string: &str) -> Result<Self> {
+        let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
+        Ok(Self::build(parse(conn_string)?, options.auth_mode, &options.stream, configured, options.timing.limits))
+    }
+
+    /// Creates an endpoint from a parsed connection string.
+    pub fn from_info(info: ConnInfo, auth: AuthMode, stream: &str) -> Self {
+        Self::build(info, auth, stream, None, Limits::default())
+    }
+
+    fn build(info: ConnInfo, auth: AuthMode, stream: &str, configured: Option<Secret>, limits: Limits) -> Self {
+        let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {stream}"));
+        Self(Arc::new(Inner { info, auth, limits, application_name, configured, spare: Spare::default() }))
+    }
+
+    /// Returns how long the server may take to answer.
+    pub fn limits(&self) -> &Limits {
+        &self.0.limits
+    }
+
+    /// Returns the endpoint of another database on the same server.
+    pub fn to_database(&self, name: &str) -> Self {
+        let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
+        let (application_name, configured) = (self.0.application_name.clone(), self.0.configured.clone());
+        Self(Arc::new(Inner {
+            info,
+            auth: self.0.auth,
+            limits: self.0.limits,
+            application_name,
+            configured,
+            spare: Spare::default(),
+        }))
+    }
+
+    /// Returns the parsed connection string.
+    pub fn info(&self) -> &ConnInfo {
+        &self.0.info
+    }
+
+    /// Returns the name under which the server lists this endpoint's sessions.
+    pub fn application_name(&self) -> &str {
+        &self.0.application_name
+    }
+
+    /// Connects with the driver, and applies the settings of `session`. The driver's task runs on the current runtime
+    /// until the client is dropped. Errors of certificates, tokens and logins are [`Fault::Refused`], because they
+    /// can be temporary while credentials are rotated.
+    pub async fn session(&self, session: &Session) -> Result<Client> {
+        let (client, settings) = self.try_servers(&DriverLogin).await.map_err(Error::blame_server)?;
+        session.prepare(&client, &settings).await?;
+        Ok(client)
+    }
+
+    /// Returns a session with the settings [`Session::ADMIN`], for a short query that changes nothing.
+    pub async fn borrow(&self) -> Result<Borrowed<Client>> {
+        self.0.spare.borrow(self.session(&Session::ADMIN), |client| client).await
+    }
+
+    /// Connects to the database in replication mode.
+    pub async fn replication(&self) -> Result<ReplicationConn> {
+        let mut conn = self.connect_without_driver(true).await?;
+        let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
+        let prepared = conn.simple_query(&settings).await;
+        prepared.map_err(|error| error.during("prepare a replication connection to PostgreSQL"))?;
+        Ok(conn)
+    }
+
+    /// Connects without the driver and without replication mode. The check for a connection pooler needs this.
+    pub async fn plain(&self) -> Result<ReplicationConn> {
+        self.connect_without_driver(false).await
+    }
+
+    async fn connect_without_driver(&self, replication: bool) -> Result<ReplicationConn> {
+        Box::pin(self.try_servers(&WireLogin { replication })).await.map_err(Error::blame_server)
+    }
+
+    async fn try_servers<L: Login>(&self, login: &L) -> Result<L::Conn> {
+        let info = &self.0.info;
+        let tls = self.tls()?;
+        let mut order: Vec<&Target> = info.targets.iter().collect();
+        if info.balance {
+            order.sort_by_cached_key(|_| uuid::Uuid::new_v4());
+        }
+        let wanted_kinds: &[TargetSession] = match info.session {
+            TargetSession::PreferStandby => &[TargetSession::Standby, TargetSession::Any],
+            _ => std::slice::from_ref(&info.session),
+        };
+        let mut failures: Vec<Error> = Vec::new();
+        for wanted_kind in wanted_kinds {
+            for target in &order {
+                match self.try_server(login, target, *wanted_kind, tls.as_ref()).await {
+                    Ok(conn) => return Ok(conn),
+                    Err(Failure::Final(error)) => return Err(error),
+                    Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => failures.push(error),
+                }
+            }
+        }
+        Err(combine_errors(failures))
+    }
+
+    fn tls(&self) -> Result<Option<TlsSetup>> {
+        let info = &self.0.info;
+        let tcp = info.targets.iter().any(|target| matches!(target.host, Host::Tcp(_)));
+        if info.tls.mode == SslMode::Disable || !tcp { Ok(None) } else { TlsSetup::load(&info.tls).map(Some) }
+    }
+
+    /// Connects to one server: tries all its addresses, each within the timeout. Fails unless the server matches
+    /// `wanted_kind`.
+    async fn try_server<L: Login>(
+        &self,
+        login: &L,
+        target: &Target,
+        wanted_kind: TargetSession,
+        tls: Option<&TlsSetup>,
+    ) -> Result<L::Conn, Failure> {
+        let limit = self.0.info.connect_timeout.unwrap_or(self.0.limits.login);
+        let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
+        let found = tokio::time::timeout(limit, dial::addresses(target)).await.map_err(|_| late())??;
+        let mut last = dial::unreachable(target, "its host name resolves to no address");
+        for address in found {
+            for encryption in dial::encryption_modes(self.0.info.tls.mode, &target.host) {
+                let attempt = self.try_address(login, (target, wanted_kind), address, (*encryption, tls));
+                last = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
+                    Ok(conn) => return Ok(conn),
+                    Err(failure) => failure,
+                };
+                match last {
+                    Failure::Final(_) => return Err(last),
+                    Failure::Unreachable(_) => break,
+                    Failure::EncryptionRefused(_) => {}
+                }
+            }
+        }
+        // If the server refused every encryption mode, the refusal is final.
+        Err(match last {
+            Failure::EncryptionRefused(error) => Failure::Final(error),
+            failure => failure,
+        })
+    }
+
+    async fn try_address<L: Login>(
+        &self,
+        login: &L,
+        (target, wanted_kind): (&Target, TargetSession),
+        address: Option<std::net::SocketAddr>,
+        (encryption, tls): (Encryption, Option<&TlsSetup>),
+    ) -> Result<L::Conn, Failure> {
+        let info = &self.0.info;
+        let stream = dial::open(target, address, encryption, tls, (&info.tcp, info.tls.direct)).await?;
+        let password = self.password(target, &stream).await.map_err(Failure::Final)?;
+        let credentials = Credentials { info, application_name: &self.0.application_name, password: password.as_ref() };
+        let mut conn = login.login(stream, &credentials, target).await?;
+        if info.session != TargetSession::Any {
+            let role = login.role(&mut conn).await.map_err(Failure::Unreachable)?;
+            if !matches_kind(role, wanted_kind) {
+                return Err(Failure::Unreachable(wrong_kind(target, role)));
+            }
+        }
+        Ok(conn)
+    }
+
+    async fn password(&self, target: &Target, stream: &Stream) -> Result<Option<Secret>> {
+        let info = &self.0.info;
+        if self.0.auth != AuthMode::Password {
+            if !stream.is_encrypted() {
+                return Err(Error::config(format!(
+                    "cannot connect to PostgreSQL at {target}: an access token needs TLS; set sslmode=verify-full"
+                )));
+            }
+            return token::fetch(self.0.auth, &|name| std::env::var(name).ok()).await.map(Some);
+        }
+        if info.password.is_some() {
+            // The password may have been rotated since this process started.
+            let now = self.0.configured.as_ref().and_then(Secret::read_again).and_then(|text| parse(&text).ok());
+            return Ok(now.and_then(|now| now.password).or_else(|| info.password.clone()));
+        }
+        let host = match &target.host {
+            Host::Tcp(name) => name.clone(),
+            Host::Unix(dir) if dir.as_os_str() == "/var/run/postgresql" => "localhost".into(),
+            Host::Unix(dir) => dir.display().to_string(),
+        };
+        let port = target.port.to_string();
+        Ok(info.passfile.as_deref().and_then(|path| passfile::look_up(path, [&host, &port, &info.dbname, &info.user])))
+    }
+}
+
+/// Parses a connection string. The process environment supplies what the string leaves out.
+fn parse(conn_string: &str) -> Result<ConnInfo> {
+    let env = |name: &str| std::env::var(name).ok();
+    ConnInfo::parse(conn_string, &env, &|name| service::section(name, &env))
+}
+
+/// Whether a server in this `role` matches `wanted_kind`, a value of `target_session_attrs`.
+fn matches_kind(role: Role, wanted_kind: TargetSession) -> bool {
+    match wanted_kind {
+        TargetSession::Any => true,
+        TargetSession::ReadWrite => !role.read_only && !role.standby,
+        TargetSession::ReadOnly => role.read_only || role.standby,
+        TargetSession::Primary => !role.standby,
+        TargetSession::Standby | TargetSession::PreferStandby => role.standby,
+    }
+}
+
+fn wrong_kind(target: &Target, role: Role) -> Error {
+    let kind = match (role.standby, role.read_only) {
+        (true, _) => "a standby",
+        (false, true) => "read-only",
+        (false, false) => "a primary that takes writes",
+    };
+    Error::transient(format!(
+        "cannot use the PostgreSQL server at {target}: it is {kind}, but target_session_attrs asks for another kind of \
+         server"
+    ))
+}
+
+/// Combines the errors of several servers. The combined error is transient only if every error is transient.
+fn combine_errors(mut failures: Vec<Error>) -> Error {
+    if failures.len() == 1 {
+        return failures.remove(0);
+    }
+    let fault = if failures.iter().all(|e| e.fault().is_transient()) { Fault::Transient } else { Fault::Refused };
+    let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
+    Error::new(fault, format!("cannot connect to any of the PostgreSQL servers: {}", all.join("; ")))
+}

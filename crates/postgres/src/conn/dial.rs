@@ -1,0 +1,149 @@
+//! Opens a stream to one address of a server, encrypted as `sslmode` says.
+//!
+//! It follows libpq, "SSL Session Encryption" and "Direct TLS". Each `sslmode` allows one or two attempts, with or
+//! without TLS. The server's answer to the first attempt decides whether driftless makes the second. Invariants: once
+//! the server has agreed to TLS, driftless accepts no unencrypted byte. `require` and stronger modes always use TLS.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use driftless_core::error::{Error, Fault, Result};
+use postgres_protocol::message::frontend;
+use rustix::net::sockopt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+
+use crate::conn::conninfo::{Host, SslMode, Target, TcpOptions};
+use crate::conn::stream::Stream;
+use crate::conn::tls::TlsSetup;
+
+/// Whether a connection attempt uses TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encryption {
+    /// Do not ask for TLS.
+    Clear,
+    /// TLS if the server offers it, otherwise no encryption.
+    TlsIfOffered,
+    /// TLS, or no connection.
+    Tls,
+}
+
+/// Why an attempt to connect failed. This decides what is tried next.
+#[derive(Debug)]
+pub enum Failure {
+    /// The server does not answer, or is not ready: try the next server.
+    Unreachable(Error),
+    /// The server refuses this encryption mode: try the other mode on the same server.
+    EncryptionRefused(Error),
+    /// The server refused the connection or the login: try no other mode and no other server.
+    Final(Error),
+}
+
+/// Returns the failure for a server that cannot be reached.
+pub fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
+    Failure::Unreachable(Error::transient(format!("cannot reach the PostgreSQL server at {target}: {why}")))
+}
+
+/// Returns the encryption modes to try for an `sslmode`, in order.
+pub fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
+    match (host, mode) {
+        // libpq never encrypts a Unix-domain socket.
+        (Host::Unix(_), _) | (_, SslMode::Disable) => &[Encryption::Clear],
+        (_, SslMode::Allow) => &[Encryption::Clear, Encryption::Tls],
+        (_, SslMode::Prefer) => &[Encryption::TlsIfOffered, Encryption::Clear],
+        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[Encryption::Tls],
+    }
+}
+
+/// Looks up the IP addresses of a server. A Unix-domain socket has no address, so its list is `[None]`.
+pub async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failure> {
+    if let Some(ip) = target.address {
+        return Ok(vec![Some(SocketAddr::new(ip, target.port))]);
+    }
+    let Host::Tcp(name) = &target.host else { return Ok(vec![None]) };
+    let found = tokio::net::lookup_host((name.as_str(), target.port)).await;
+    Ok(found.map_err(|error| unreachable(target, error))?.map(Some).collect())
+}
+
+/// Opens a stream to one of the [`addresses`] of `target`. `direct` starts TLS without asking the server first.
+pub async fn open(
+    target: &Target,
+    address: Option<SocketAddr>,
+    encryption: Encryption,
+    tls: Option<&TlsSetup>,
+    (tcp, direct): (&TcpOptions, bool),
+) -> Result<Stream, Failure> {
+    let failed = |error: std::io::Error| unreachable(target, error);
+    let refused = |why: &str| Failure::Final(Error::config(format!("cannot connect to PostgreSQL at {target}: {why}")));
+    let Some(address) = address else {
+        let Host::Unix(dir) = &target.host else {
+            return Err(Failure::Final(Error::bug(format!("cannot reach {target}: it has no address and no socket"))));
+        };
+        let path = dir.join(format!(".s.PGSQL.{}", target.port));
+        return UnixStream::connect(path).await.map(Stream::Unix).map_err(failed);
+    };
+    let mut stream = TcpStream::connect(address).await.map_err(failed)?;
+    configure(&stream, tcp).map_err(failed)?;
+    let (Some(tls), false) = (tls, encryption == Encryption::Clear) else { return Ok(Stream::Tcp(stream)) };
+    if !direct && !ask_for_tls(&mut stream, target).await? {
+        return match encryption {
+            Encryption::TlsIfOffered | Encryption::Clear => Ok(Stream::Tcp(stream)),
+            Encryption::Tls => Err(refused(tls.no_tls_reason())),
+        };
+    }
+    let name = match &target.host {
+        Host::Tcp(name) => name.as_str(),
+        Host::Unix(_) => "localhost",
+    };
+    let tls = tls.handshake(stream, name).await.map_err(|error| match (encryption, error.fault()) {
+        (Encryption::TlsIfOffered, _) => Failure::EncryptionRefused(error),
+        (_, Fault::Transient) if direct => Failure::Unreachable(Error::transient(format!(
+            "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
+        ))),
+        (_, Fault::Transient) => Failure::Unreachable(error),
+        _ => Failure::Final(error),
+    })?;
+    if direct && !TlsSetup::agreed_on_protocol(&tls) {
+        return Err(refused("the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later"));
+    }
+    Ok(Stream::Tls(Box::new(tls)))
+}
+
+async fn ask_for_tls(stream: &mut TcpStream, target: &Target) -> Result<bool, Failure> {
+    let broken = |why: String| {
+        Failure::Unreachable(Error::transient(format!("cannot ask the PostgreSQL server at {target} for TLS: {why}")))
+    };
+    let mut question = BytesMut::new();
+    frontend::ssl_request(&mut question);
+    stream.write_all(&question).await.map_err(|error| broken(error.to_string()))?;
+    // Read exactly one byte: any unencrypted byte after it would come from an attacker on the network.
+    match stream.read_u8().await {
+        Ok(b'S') => Ok(true),
+        Ok(b'N') => Ok(false),
+        Ok(b'E') => Err(broken("the server reports an error before authentication, often too many connections".into())),
+        Ok(_) => Err(broken("this is not a PostgreSQL server".into())),
+        Err(error) => Err(broken(error.to_string())),
+    }
+}
+
+/// LIMIT: the idle time, interval and count of TCP keepalives. driftless detects a dead peer within about a minute on
+/// an idle connection, and within half a minute while it sends data. With the system's default, it would wait two
+/// hours.
+const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(10), 3);
+const USER_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn configure(stream: &TcpStream, tcp: &TcpOptions) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, tcp.keepalives)?;
+    if tcp.keepalives {
+        let (idle, interval, count) = KEEPALIVE;
+        sockopt::set_tcp_keepidle(stream, tcp.idle.unwrap_or(idle))?;
+        sockopt::set_tcp_keepintvl(stream, tcp.interval.unwrap_or(interval))?;
+        sockopt::set_tcp_keepcnt(stream, tcp.count.unwrap_or(count))?;
+    }
+    let timeout = tcp.user_timeout.unwrap_or(USER_TIMEOUT).as_millis();
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(timeout).unwrap_or(u32::MAX))?;
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! Opens the PostgreSQL side of a pipeline: creates its source or sink, and its store, from the settings.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::facts::Facts;
+use driftless_core::endpoint::{Endpoint, Extension, PipelineOptions, Side, settings_of};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Finding, Layout, Level, Table, Unseen};
+use driftless_core::sink::Sink;
+use driftless_core::source::{Fut, Source};
+use driftless_core::store::Store;
+
+use crate::admin::{check, unseen};
+use crate::catalog::{Need, Scope};
+use crate::conn::conninfo::{ConnInfo, Host};
+use crate::conn::translate;
+use crate::shape::Shape;
+use crate::sink::ledger;
+use crate::store::PgStore;
+use crate::{self as postgres, BACKEND, Options, PgSink, PostgresSource, Session, admin, audit};
+
+fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
+    // Only `src` has the key `tables`. The sink creates and compares the same tables.
+    let source = settings_of::<Options>(pipeline.source).or(settings.is_audit.then_some(settings));
+    Options {
+        stream: pipeline.name.to_owned(),
+        tables: source.map(|source| source.tables.clone()).unwrap_or_default(),
+        state_dir: pipeline.state_dir.clone(),
+        memory: pipeline.memory,
+        parallel: pipeline.parallel,
+        manage_slot: pipeline.manage.slot,
+        manage_publication: pipeline.manage.publication,
+        max_retained: pipeline.max_retained,
+        is_relayed: pipeline.relayed,
+        has_siblings: pipeline.source.slice().is_some_and(|slice| slice.count > 1),
+        ..settings.clone()
+    }
+}
+
+pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+    let (options, endpoint) = (options(settings, pipeline), parse_endpoint(settings, pipeline, side)?);
+    let place = describe(endpoint.info());
+    if side == Side::Sink && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings)) {
+        let what = format!("`src` and `dst` are the same database, {place}; choose another destination");
+        return Err(Error::config(what));
+    }
+    // In the raw layout, the destination also reads the table definitions of the source.
+    let raw_source =
+        settings_of::<Options>(pipeline.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
+    let raw_source = raw_source.map(|source| parse_endpoint(source, pipeline, Side::Source)).transpose()?;
+    let (source, sink) = match side {
+        Side::Source => (Some(Arc::new(PostgresSource::new(&options)?) as Arc<dyn Source>), None),
+        Side::Sink => (None, Some(Arc::new(PgSink::new(&options)?) as Arc<dyn Sink>)),
+    };
+    let store = || store(&endpoint, raw_source.as_ref(), &options, side);
+    let followed: Option<Arc<dyn Store>> = Some(Arc::new(store()?.following(&options.publication())));
+    let store: Option<Arc<dyn Store>> = Some(Arc::new(store()?));
+    let (backend, layout) = (BACKEND, options.layout);
+    let extension = Arc::new(Server { endpoint, options, side, raw_source });
+    Ok(Endpoint { backend, layout, source, sink, store, followed, place, extension })
+}
+
+/// Returns a store that reads the current rows of one side. For a destination in the raw layout, the store also
+/// connects to `raw_source`. From the source it learns each table's key and row format (text or binary).
+fn store(
+    endpoint: &postgres::Endpoint,
+    raw_source: Option<&postgres::Endpoint>,
+    options: &Options,
+    side: Side,
+) -> Result<PgStore> {
+    let scope = Scope::of(options)?;
+    Ok(match (side, raw_source) {
+        (Side::Source, _) => PgStore::source(endpoint, scope, Need::Scan),
+        (Side::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
+        (Side::Sink, None) if options.is_audit => PgStore::copy_of(endpoint, &[audit::shape().table()])?,
+        (Side::Sink, None) => PgStore::teleport_sink(endpoint),
+    })
+}
+
+/// Implements the backend-specific operations ([`Extension`]) for one PostgreSQL database.
+struct Server {
+    endpoint: postgres::Endpoint,
+    options: Options,
+    side: Side,
+    /// The source database, if this side is a destination in the raw layout. Otherwise `None`.
+    raw_source: Option<postgres::Endpoint>,
+}
+
+impl Extension for Server {
+    fn identity(&self) -> Fut<'_, Option<String>> {
+        Box::pin(self.read_identity())
+    }
+
+    fn has_database(&self, make: bool) -> Fut<'_, bool> {
+        Box::pin(async move {
+            let layout = self.options.database_layout();
+            match (self.side, make) {
+                (Side::Source, _) => Ok(true),
+                (Side::Sink, true) => admin::database::create_if_missing(&self.endpoint, layout).await.map(|()| true),
+                (Side::Sink, false) => Ok(admin::database::missing(&self.endpoint, layout).await?.is_none()),
+            }
+        })
+    }
+
+    fn has_slot(&self) -> bool {
+        self.side == Side::Source
+    }
+
+    fn can_find_inbound_stream(&self) -> bool {
+        true
+    }
+
+    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+        Box::pin(async move {
+            let client = self.endpoint.borrow().await?;
+            ledger::feeder(&client, place).await.inspect(|_| client.give_back())
+        })
+    }
+
+    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(async {
+            Ok(match self.side {
+                Side::Source => check::source(&self.options).await,
+                Side::Sink => check::destination(&self.options).await,
+            })
+        })
+    }
+
+    fn unseen(&self, count: bool) -> Fut<'_, Vec<Unseen>> {
+        Box::pin(async move {
+            let Scope::Raw(patterns) = Scope::of(&self.options)? else { return Ok(Vec::new()) };
+            let own = self.endpoint.session(&Session::READ).await?;
+            match (self.side, &self.raw_source) {
+                (Side::Source, _) => unseen::of_source(&own, &patterns, count).await,
+                (Side::Sink, None) => Ok(Vec::new()),
+                (Side::Sink, Some(source)) => {
+                    let source = source.session(&Session::READ).await?;
+                    unseen::of_destination(&source, &own, &Scope::Raw(patterns), count).await
+                }
+            }
+        })
+    }
+
+    fn facts<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
+        Box::pin(async {
+            let client = self.endpoint.session(&Session::ADMIN).await?;
+            let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
+            let clock_ahead = Some(clock);
+            // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
+            // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
+            // compare.
+            if self.options.layout == Layout::Teleport || (self.side == Side::Sink && self.raw_source.is_none()) {
+                return Ok(Facts { clock_ahead, ..Facts::default() });
+            }
+            let name = |table: &Arc<Table>| Shape::of(table).map(|shape| shape.table_name());
+            let tables = tables.iter().filter(|table| !table.is_pseudo()).map(name).collect::<Result<Vec<_>>>()?;
+            let objects = admin::facts::objects(&client, &tables).await?;
+            Ok(Facts { clock_ahead, encoding: Some(encoding), objects, expiry: None })
+        })
+    }
+
+    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Option<Arc<dyn Store>>> {
+        if self.side == Side::Source || self.options.layout == Layout::Teleport {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(PgStore::copy_of(&self.endpoint, tables)?)))
+    }
+
+    fn leave(&self) -> Fut<'_, ()> {
+        Box::pin(async {
+            let client = self.endpoint.session(&Session::ADMIN).await?;
+            let publication = self.options.publication();
+            admin::publication::withdraw_keyless(&client, &publication, self.options.manage_publication).await
+        })
+    }
+
+    fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(self.drop_slot_and_publication())
+    }
+}
+
+impl Server {
+    /// Returns the database's identity: the server's system identifier and the database's object id. `None` if the role
+    /// may not read them.
+    async fn read_identity(&self) -> Result<Option<String>> {
+        const SQL: &str = "select c.system_identifier::text || '/' || d.oid::text \
+             from pg_catalog.pg_control_system() c, pg_catalog.pg_database d where d.datname = pg_catalog.current_database()";
+        let client = self.endpoint.borrow().await?;
+        let answer = match client.query_one(SQL, &[]).await {
+            Ok(answer) => Some(answer),
+            // Some services do not let every role read the identifier. Then the identity is unknown, which is not a
+            // failure.
+            Err(error) if error.code().is_some() => None,
+            Err(error) => return Err(translate(&error, "read the identity of the PostgreSQL server")),
+        };
+        client.give_back();
+        Ok(answer.and_then(|row| row.try_get::<_, String>(0).ok()).map(|id| format!("pg/{id}")))
+    }
+
+    /// Drops the replication slot and the publication, and returns a finding for each. If driftless may not drop one of
+    /// them, the finding contains the statement that the operator must run.
+    async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
+        let client = self.endpoint.session(&Session::ADMIN).await?;
+        let (slot, publication) = (self.options.slot(), self.options.publication());
+        let outcome = |what: &str, existed: bool| {
+            Finding::note(if existed { format!("{what} is removed") } else { format!("there is no {what}") })
+        };
+        let unmanaged = |level, what: &str, statement: String| {
+            Finding::new(level, format!("`manage` does not let driftless remove {what}; remove it yourself"), statement)
+        };
+        let what = format!("replication slot {slot}");
+        let first = if self.options.manage_slot {
+            outcome(&what, admin::slot::drop(&client, &slot).await?)
+        } else if admin::slot::inspect(&client, &slot).await?.is_some() {
+            // This is an error, because a slot that remains keeps the server from removing WAL.
+            unmanaged(Level::Error, &what, format!("select pg_drop_replication_slot('{slot}')"))
+        } else {
+            outcome(&what, false)
+        };
+        let what = format!("publication {publication}");
+        let statement = format!("drop publication {}", postgres::ddl::quote(&publication));
+        let second = if self.options.manage_publication {
+            match admin::publication::drop(&client, &publication).await {
+                // This is only a note, because a publication does not keep WAL.
+                Err(error) if error.fault() == Fault::Refused => {
+                    Finding::new(Level::Note, error.to_string(), statement)
+                }
+                dropped => outcome(&what, dropped?),
+            }
+        } else if admin::publication::inspect(&client, &publication).await?.is_some() {
+            unmanaged(Level::Note, &what, statement)
+        } else {
+            outcome(&what, false)
+        };
+        Ok(vec![first, second])
+    }
+}
+
+/// Whether both connection strings name the same database, and have a host and port in common.
+fn is_same_database(one: &Options, other: &Options) -> bool {
+    let info = |options: &Options| Some(postgres::Endpoint::new(options).ok()?.info().clone());
+    let Some((one, other)) = info(one).zip(info(other)) else { return false };
+    let shared = one.targets.iter().any(|a| other.targets.iter().any(|b| a.port == b.port && a.host == b.host));
+    shared && one.dbname == other.dbname
+}
+
+fn parse_endpoint(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<postgres::Endpoint> {
+    let endpoint = postgres::Endpoint::new(&options(settings, pipeline));
+    endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))
+}
+
+fn describe(info: &ConnInfo) -> String {
+    let host = info.targets.first().map_or_else(String::new, |target| match &target.host {
+        Host::Tcp(name) => format!("{name}:{}", target.port),
+        Host::Unix(dir) => format!("{}:{}", dir.display(), target.port),
+    });
+    format!("postgresql {host}/{}", info.dbname)
+}

@@ -1,0 +1,248 @@
+//! Computes and compares fingerprints of a table's definition, to detect row changes that are missing from the stream.
+//!
+//! The stream lacks changes in two cases, and the server reports neither:
+//! - A table was taken out of the publication and added again. The changes in between never arrive.
+//! - A schema change altered the values of existing rows, and the server streams no row changes for it. Examples:
+//!   `alter column … type … using …` with the same type, a column that was dropped and added again, two columns that
+//!   swapped names, a renamed enum label.
+//!
+//! So driftless compares a table's current fingerprint with its fingerprint at the last copy. If row changes may be
+//! missing, that is a gap: driftless then compares all tables of the destination with the source.
+//!
+//! Invariants:
+//! - A change that driftless applies to the destination is not a gap: a column added without a table rewrite, a new
+//!   enum label, `TRUNCATE`.
+//! - A change that leaves all values as they are is not a gap: `VACUUM FULL`, `CLUSTER`, `pg_repack`, a new default.
+//! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
+//!   repeats it at the destination.
+//! - If in doubt, a change counts as a gap.
+//! - A release can read the fingerprints of earlier releases. It compares only parts that both fingerprints have.
+//!
+//! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Each name in it is hashed to four
+//! hexadecimal digits:
+//!
+//! | part | holds |
+//! |---|---|
+//! | `p` | how the table is published |
+//! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
+//! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
+//! | `a` | the last transaction that altered a column |
+//! | `e` | the table's enums, separated by commas: `<type>=` and the labels in their order, separated by dots |
+
+use uuid::Uuid;
+
+use crate::shape::{Shape, UserTypeKind};
+
+/// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
+pub fn of(shape: &Shape) -> String {
+    let mut columns: Vec<String> = Vec::new();
+    for column in &shape.columns {
+        let attnum = usize::try_from(column.number).unwrap_or_default();
+        columns.resize(columns.len().max(attnum + 1), String::new());
+        let kept = if column.older.is_some() { "+" } else { "" };
+        columns[attnum] =
+            short_hash(&column.name) + &short_hash(&format!("{}.{}", column.type_oid, column.typmod)) + kept;
+    }
+    let altered = shape.columns.iter().map(|column| column.altered);
+    let altered = altered.reduce(|newest, one| if precedes(newest, one) { one } else { newest }).unwrap_or_default();
+    let enums = shape.types.iter().filter_map(|one| match &one.kind {
+        UserTypeKind::Enum(labels) => {
+            let labels: Vec<String> = labels.iter().map(|label| short_hash(label)).collect();
+            Some(format!("{}={}", short_hash(&format!("{}.{}", one.schema, one.name)), labels.join(".")))
+        }
+        _ => None,
+    });
+    let enums = enums.collect::<Vec<_>>().join(",");
+    let heap = shape.heap.map(|number| number.to_string()).join(".");
+    let parts =
+        [("p", &shape.published), ("c", &columns.join(",")), ("h", &heap), ("a", &altered.to_string()), ("e", &enums)];
+    let parts = parts.iter().filter(|(_, value)| !value.is_empty());
+    parts.map(|(letter, value)| format!("{letter}:{value}")).collect::<Vec<_>>().join(";")
+}
+
+fn short_hash(name: &str) -> String {
+    format!("{:04x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()).as_fields().1)
+}
+
+/// Whether transaction `first` is older than transaction `second`. Transaction numbers wrap around after 2^32.
+fn precedes(first: u32, second: u32) -> bool {
+    (1..1 << 31).contains(&second.wrapping_sub(first))
+}
+
+/// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
+/// [`driftless_core::store::Stamp::is_continuous`].
+pub fn is_gapless(before: &str, now: &str) -> bool {
+    let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (part(before, letter), part(now, letter)) {
+        (Some(before), Some(now)) => differs(before, now),
+        _ => false,
+    };
+    let rewrite = match (part(before, "h"), part(now, "h")) {
+        (Some(before), Some(now)) if !differs("c", has_changed_type) => Rewrite::between(before, now),
+        _ => Rewrite::None,
+    };
+    let is_gap = differs("p", |before, now| before != now)
+        || differs("c", has_moved_column)
+        || differs("e", has_renamed_label)
+        || rewrite == Rewrite::Alter && differs("a", is_newer)
+        || rewrite != Rewrite::None && differs("c", has_backfilled_column);
+    !is_gap
+}
+
+fn part<'t>(text: &'t str, letter: &str) -> Option<&'t str> {
+    text.split(';').find_map(|part| part.strip_prefix(letter)?.strip_prefix(':'))
+}
+
+/// The kind of statement that has rewritten all rows of a table between two fingerprints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rewrite {
+    None,
+    /// `VACUUM FULL`, `CLUSTER` or `TRUNCATE`, which keep the TOAST table.
+    Keep,
+    /// `ALTER TABLE` or `pg_repack`, which create a new TOAST table. If a table has no TOAST table, driftless cannot
+    /// tell the statements apart, and every rewrite counts as this kind.
+    Alter,
+}
+
+impl Rewrite {
+    fn between(before: &str, now: &str) -> Self {
+        let numbers =
+            |text: &str| <[u32; 3]>::try_from(text.split('.').flat_map(str::parse::<u32>).collect::<Vec<_>>());
+        match (numbers(before), numbers(now)) {
+            // Another partition is now the first, so the file numbers cannot be compared.
+            (Ok([table, ..]), Ok([other, ..])) if table != other => Self::None,
+            (Ok([_, file, _]), Ok([_, same, _])) if file == same => Self::None,
+            (Ok([.., toast]), Ok([.., same])) if toast == same && toast != 0 => Self::Keep,
+            (Ok(_), Ok(_)) => Self::Alter,
+            _ => Self::None,
+        }
+    }
+}
+
+fn is_newer(before: &str, now: &str) -> bool {
+    precedes(before.parse().unwrap_or(0), now.parse().unwrap_or(0))
+}
+
+/// Parses a fingerprint's part `c` into the name, type and `+` flag of each column, indexed by `attnum`. `+` means that
+/// rows older than the column do not store its value: the catalog holds one value for them all.
+fn columns(part: &str) -> Vec<(&str, &str, bool)> {
+    fn column(text: &str) -> (&str, &str, bool) {
+        let (name, rest) = text.split_at_checked(4).unwrap_or((text, ""));
+        (name, rest.trim_end_matches('+'), rest.ends_with('+'))
+    }
+    part.split(',').map(column).collect()
+}
+
+/// Whether a column has another number (`attnum`) in `now` than in `before`. Columns are matched by name. A dropped
+/// column does not count, because dropping a column stops the stream.
+fn has_moved_column(before: &str, now: &str) -> bool {
+    let now = columns(now);
+    let is_at = |attnum: usize, name: &str| now.get(attnum).is_some_and(|(other, ..)| *other == name);
+    let is_there = |name: &str| !name.is_empty() && (0..now.len()).any(|attnum| is_at(attnum, name));
+    columns(before).iter().enumerate().any(|(attnum, (name, ..))| is_there(name) && !is_at(attnum, name))
+}
+
+fn has_changed_type(before: &str, now: &str) -> bool {
+    columns(before).iter().zip(columns(now)).any(|((name, kind, _), now)| *name == now.0 && *kind != now.1)
+}
+
+/// Whether a table rewrite may have written a column's values into existing rows. True if a column lacks the `+` flag
+/// in `now`, and either is new or had the flag in `before`. [`columns`] explains the flag.
+fn has_backfilled_column(before: &str, now: &str) -> bool {
+    let before = columns(before);
+    let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);
+    columns(now)
+        .iter()
+        .enumerate()
+        .any(|(attnum, (name, _, kept))| !name.is_empty() && !kept && !was_filled(attnum, *name))
+}
+
+/// Whether an enum label was renamed. PostgreSQL cannot drop or reorder labels, so a missing or moved label means a
+/// rename.
+fn has_renamed_label(before: &str, now: &str) -> bool {
+    before.split(',').filter_map(|one| one.split_once('=')).any(|(name, labels)| {
+        let same = now.split(',').filter_map(|one| one.split_once('=')).find(|(other, _)| *other == name);
+        let Some((_, now)) = same else { return false };
+        let mut now = now.split('.');
+        !labels.split('.').all(|label| now.any(|other| other == label))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shape::{Column, UserType};
+
+    /// Builds a table of text columns, each with its `attnum` and the transaction that altered it.
+    fn table(columns: &[(&str, i16, u32)]) -> Shape {
+        let column = |&(name, number, altered): &(&str, i16, u32)| {
+            let older = name.ends_with('+').then(|| "5".to_owned());
+            Column { name: name.trim_end_matches('+').into(), number, altered, older, ..Column::default() }
+        };
+        Shape {
+            published: "1.2.3".into(),
+            columns: columns.iter().map(column).collect(),
+            heap: [10, 11, 12],
+            ..Shape::default()
+        }
+    }
+
+    fn with_heap(shape: Shape, heap: [u32; 3]) -> Shape {
+        Shape { heap, ..shape }
+    }
+
+    fn with_labels(labels: &[&str]) -> Shape {
+        let kind = UserTypeKind::Enum(labels.iter().map(|label| (*label).to_owned()).collect());
+        Shape { types: vec![UserType { name: "mood".into(), kind, ..UserType::default() }], ..table(&[("a", 1, 7)]) }
+    }
+
+    #[test]
+    fn only_table_changes_missing_from_the_stream_are_a_gap() {
+        let plain = || table(&[("a", 1, 7), ("b", 2, 7)]);
+        let flat = || with_heap(plain(), [10, 11, 0]);
+        let wider = |column| table(&[("a", 1, 7), ("b", 2, 7), (column, 3, 9)]);
+        let mut retyped = with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 14]);
+        retyped.columns[1].type_oid = 20;
+        for (what, before, now, is_gap) in [
+            ("nothing", plain(), plain(), false),
+            (
+                "removed from the publication and added again",
+                plain(),
+                Shape { published: "1.2.4".into(), ..plain() },
+                true,
+            ),
+            ("names swapped", plain(), table(&[("b", 1, 9), ("a", 2, 9)]), true),
+            ("a column dropped and added again", plain(), table(&[("a", 1, 7), ("b", 3, 9)]), true),
+            ("a column renamed", plain(), table(&[("a", 1, 7), ("c", 2, 9)]), false),
+            ("a column dropped", plain(), table(&[("b", 2, 7)]), false),
+            ("a column added", plain(), wider("c"), false),
+            ("another type", plain(), retyped, false),
+            ("another default", plain(), table(&[("a", 1, 7), ("b", 2, 9)]), false),
+            ("vacuum full", plain(), with_heap(plain(), [10, 13, 12]), false),
+            ("pg_repack", plain(), with_heap(plain(), [10, 13, 14]), false),
+            ("truncated, without a TOAST table", flat(), with_heap(flat(), [10, 13, 0]), false),
+            ("another first partition", plain(), with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [20, 21, 22]), false),
+            ("altered in place", plain(), with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 14]), true),
+            (
+                "altered in place, without a TOAST table",
+                flat(),
+                with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 0]),
+                true,
+            ),
+            ("a column added, then rewritten", plain(), with_heap(wider("c"), [10, 13, 12]), true),
+            ("a column added, then truncated", plain(), with_heap(wider("c+"), [10, 13, 12]), false),
+            ("rewritten after a column was added", wider("c+"), with_heap(wider("c"), [10, 13, 12]), true),
+            ("a label added", with_labels(&["x", "y"]), with_labels(&["x", "new", "y"]), false),
+            ("a label renamed", with_labels(&["x", "y"]), with_labels(&["x", "new"]), true),
+            ("labels swapped", with_labels(&["x", "y"]), with_labels(&["y", "x"]), true),
+        ] {
+            let (before, now) = (of(&before), of(&now));
+            assert_eq!(is_gapless(&before, &now), !is_gap, "{what}: {before} and {now}");
+            assert!(is_gapless("", &now) && is_gapless(&before, ""), "{what}: another release wrote no fingerprint");
+        }
+    }
+
+    #[test]
+    fn transaction_numbers_wrap_around() {
+        assert!(precedes(u32::MAX - 1, 5) && !precedes(5, u32::MAX - 1) && !precedes(5, 5));
+    }
+}

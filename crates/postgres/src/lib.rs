@@ -1,0 +1,57 @@
+//! PostgreSQL 13 and later, self-hosted or managed, as a source and as a sink.
+//!
+//! - `settings` reads the configuration; [`options`] holds the settings of one endpoint; [`conn`] connects with them.
+//! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
+//!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
+//! - [`name`] is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
+//!   raw layout. [`audit`] converts the rows of Teleport's audit log. `columns` shows rows as JSON.
+//! - [`catalog`] reads table definitions from a server; [`ddl`] creates the same tables on another one.
+//! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
+//!   replication stream.
+//! - [`sink`] receives a stream, through one [`writer`] per lane. A lane gets a fixed share of the keys.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+
+pub mod admin;
+pub mod audit;
+pub mod catalog;
+mod columns;
+pub mod conn;
+mod convert;
+pub mod ddl;
+mod endpoint;
+mod fingerprint;
+pub mod kvrow;
+pub mod name;
+pub mod options;
+pub mod rowcodec;
+pub mod sequence;
+mod settings;
+pub mod shape;
+pub mod sink;
+pub mod store;
+pub mod stream;
+pub mod wire;
+pub mod writer;
+
+use std::sync::Arc;
+
+pub use conn::{Endpoint, ReplicationConn, Session};
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+pub use options::{AuthMode, Options};
+pub use sink::PgSink;
+pub use stream::PostgresSource;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("postgresql");
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &["postgres"],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::Postgresql::new()?)),
+    raw: Some(|_| Arc::new(convert::Raw::default())),
+    events: Some(|| Ok(Arc::new(audit::AuditTable::new()))),
+};

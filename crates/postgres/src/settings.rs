@@ -1,0 +1,133 @@
+//! Reads the configuration keys of a PostgreSQL database: Teleport's own keys, and those that driftless adds.
+
+use std::sync::Arc;
+
+use driftless_core::convert::columns::Columns;
+use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::error::Result;
+use driftless_core::model::{Backend, Layout};
+use driftless_core::yaml::Section;
+use serde_json::Value;
+
+use crate::columns::PgColumns;
+use crate::conn::text;
+use crate::{AuthMode, BACKEND, Options, audit, endpoint};
+
+/// The values of `auth_mode`.
+const AUTH_MODES: [(&str, AuthMode); 3] =
+    [("", AuthMode::Password), ("azure", AuthMode::Azure), ("gcp-cloudsql", AuthMode::GcpCloudSql)];
+
+pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+    keys.accept(&[
+        "change_feed_poll_interval",
+        "change_feed_batch_size",
+        "disable_expiry",
+        "expiry_interval",
+        "expiry_batch_size",
+        "gcp_connection_name",
+        "gcp_ip_type",
+        "azure_client_id",
+    ]);
+    let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
+    let (layout, is_audit) = keys.layout_or_audit()?;
+    const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
+    let own = keys.required_secret("conn_string", MEANING)?;
+    let feed = keys.secret("change_feed_conn_string")?.filter(|feed| !feed.reveal().is_empty());
+    let mut options = Options::new("", own.reveal());
+    options.timing = keys.context.timing;
+    options.change_feed_conn_string = feed.as_ref().map(|feed| feed.reveal().to_owned());
+    options.secrets = [own].into_iter().chain(feed).collect();
+    options.tables = if is_audit { audit_tables(&keys)? } else { tables(&keys, layout, side)? };
+    (options.auth_mode, options.layout, options.is_audit) = (auth_mode, layout, is_audit);
+    keys.finish()?;
+    Ok(Arc::new(options))
+}
+
+impl Settings for Options {
+    fn backend(&self) -> Backend {
+        BACKEND
+    }
+
+    fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    fn is_audit(&self) -> bool {
+        self.is_audit
+    }
+
+    fn audit_uri(&self) -> Option<String> {
+        let mode = mode_name(self.auth_mode).map(|name| format!("#auth_mode={name}")).unwrap_or_default();
+        text::url_without_passwords(&self.conn_string).filter(|_| self.is_audit).map(|url| url + &mode)
+    }
+
+    fn columns(&self) -> Option<Arc<dyn Columns>> {
+        Some(Arc::new(PgColumns::default()))
+    }
+
+    fn equals(&self, other: &dyn Settings) -> bool {
+        settings_of(other) == Some(self)
+    }
+
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        (self.conn_string == settings_of::<Self>(other)?.conn_string).then_some("database")
+    }
+
+    /// A PostgreSQL source needs a single lane, because `TRUNCATE` changes all rows at once. Also, an update may change
+    /// a row's key and omit its large values. The sink then reads these values from the row with the old key, which
+    /// could belong to another lane.
+    fn traits(&self) -> SourceTraits {
+        let one_lane = Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
+        let extent = self.tables.iter().map(|table| format!("table {table:?}")).collect();
+        SourceTraits { one_lane, extent, ..SourceTraits::default() }
+    }
+
+    fn storage(&self) -> Vec<(&'static str, Value)> {
+        let feed = self.change_feed_conn_string.as_deref().map(|feed| ("change_feed_conn_string", feed));
+        let texts = [("conn_string", self.conn_string.as_str())].into_iter().chain(feed);
+        let texts = texts.map(|(key, text)| (key, text::without_passwords(text).into()));
+        texts.chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into()))).collect()
+    }
+
+    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, pipeline, side)
+    }
+}
+
+/// Returns the name of a mode as written in `auth_mode`; `None` for the default.
+fn mode_name(auth_mode: AuthMode) -> Option<&'static str> {
+    AUTH_MODES.iter().find(|(name, mode)| *mode == auth_mode && !name.is_empty()).map(|(name, _)| *name)
+}
+
+fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
+    if keys.texts("tables")?.is_some_and(|tables| !tables.is_empty()) {
+        return Err(keys.wrong("tables", "works only with `layout: raw`; `layout: audit` has fixed tables"));
+    }
+    Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
+}
+
+fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>> {
+    let tables = keys.texts("tables")?.unwrap_or_default();
+    match (layout, side) {
+        (Layout::Teleport, _) if !tables.is_empty() => {
+            return Err(keys.wrong("tables", "works only with `layout: raw`"));
+        }
+        (Layout::Raw, Side::Source) if tables.is_empty() => {
+            let what = "`layout: raw` in `src` needs `tables`, such as [\"public.*\"]";
+            return Err(keys.context.error(keys.line_of("layout"), what));
+        }
+        (Layout::Raw, Side::Sink) if !tables.is_empty() => {
+            return Err(keys.wrong("tables", "belongs in `src`; driftless uses the same tables in the destination"));
+        }
+        _ => {}
+    }
+    if tables.iter().any(|table| !table.contains('.') || table.starts_with('.') || table.ends_with('.')) {
+        return Err(
+            keys.wrong("tables", "must name tables with their schema, such as \"public.accounts\" or \"public.*\"")
+        );
+    }
+    if !tables.is_empty() && tables.iter().all(|table| table.starts_with('!')) {
+        return Err(keys.wrong("tables", "has only exclusions; also name the tables to copy, such as \"public.*\""));
+    }
+    Ok(tables)
+}

@@ -1,0 +1,119 @@
+//! Writes a stream to a PostgreSQL database, the destination.
+//!
+//! The sink keeps its records (checkpoints, and who owns each lane) in schema `driftless` of the destination database.
+//! So one transaction commits the data and its checkpoint, and an operator can read the records with psql. Invariants:
+//! `inspect` neither claims a lane nor creates anything; only `claim` returns a writer. The sink never creates a
+//! database. In a table that the sink did not create, it only adds the source's new columns, and alters nothing else.
+
+pub mod build;
+pub mod claim;
+pub mod dry_run;
+pub mod forget;
+pub mod heartbeat;
+pub mod indexes;
+pub mod ledger;
+mod names;
+pub mod ownership;
+pub mod preflight;
+pub mod teleport;
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Claim, Finding, LaneRecord, StreamId, StreamRecord, Table};
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::source::Fut;
+use driftless_core::store::Store;
+
+use crate::Options;
+use crate::conn::Spare;
+use crate::writer::destination::Destination;
+use crate::writer::session::Session;
+use crate::writer::{PgWriter, flights, locks};
+
+/// LIMIT: changes in one commit. Each change needs some memory that [`BYTES`] does not count.
+const CHANGES: usize = 32_768;
+/// LIMIT: bytes in one commit. Larger commits were no faster in tests, and hold row locks longer. Much smaller commits
+/// would cause more writes, because a commit writes each row only once, however often the row has changed.
+const BYTES: usize = 12 << 20;
+/// LIMIT: a commit may use the memory budget divided by this number. Memory holds three copies of a commit: rows,
+/// statement parameters and socket data. Meanwhile a second commit may be in flight, while the lane collects a third
+/// commit.
+const MEMORY_SHARE: usize = 8;
+
+/// A PostgreSQL database that receives a stream.
+pub struct PgSink {
+    destination: Arc<Destination>,
+    heartbeats: heartbeat::Heartbeats,
+    /// An idle session, which `inspect` reuses.
+    spare: Spare<Session>,
+}
+
+impl PgSink {
+    /// Creates a sink for the database that `options` name. Connects only when a method needs the server.
+    ///
+    /// # Errors
+    /// Config if the connection string cannot be read.
+    pub fn new(options: &Options) -> Result<Self> {
+        let (heartbeats, spare) = Default::default();
+        Ok(Self { destination: Arc::new(Destination::new(options)?), heartbeats, spare })
+    }
+
+    /// Awaits `work`, and reports a long wait: see [`locks::watched`].
+    fn watched<'a, T: 'a>(
+        &'a self,
+        what: &'static str,
+        work: impl Future<Output = Result<T>> + Send + 'a,
+    ) -> Fut<'a, T> {
+        Box::pin(locks::watched(&self.destination, what, work))
+    }
+}
+
+impl Sink for PgSink {
+    fn limits(&self) -> Limits {
+        let bytes = (self.destination.memory / MEMORY_SHARE).clamp(64 << 10, BYTES);
+        Limits { changes: CHANGES, bytes, stage: true, in_flight: flights::IN_FLIGHT }
+    }
+
+    fn attach_source(&self, source: &Arc<dyn Store>) {
+        self.destination.attach_source(source);
+    }
+
+    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+        self.watched("the destination's records", async move {
+            let session = self.spare.borrow(Session::open(&self.destination), |session| &session.client).await?;
+            ledger::inspect(&session.client, stream).await.inspect(|_| session.give_back())
+        })
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        self.watched("the destination to accept the claim of the pipeline", async move {
+            let (record, lane) = claim::claim(&self.destination, claim).await?;
+            Ok((record, Box::new(PgWriter::start(lane)) as Box<dyn Writer>))
+        })
+    }
+
+    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+        Box::pin(self.heartbeats.send(&self.destination, stream, lane, epoch))
+    }
+
+    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
+        self.watched("the destination to create its tables", build::prepare(&self.destination, tables, load))
+    }
+
+    fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>> {
+        self.watched("the destination's tables", preflight::preflight(&self.destination, claim, tables, load))
+    }
+
+    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+        self.watched("the destination's tables", build::lost(&self.destination, tables))
+    }
+
+    fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+        self.watched("the destination to build keys and indexes", build::settle(&self.destination, tables))
+    }
+
+    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+        Box::pin(forget::forget(&self.destination, stream, seen))
+    }
+}

@@ -1,0 +1,62 @@
+//! Removes the records of a stream that has ended permanently.
+//!
+//! Invariant: [`forget`] takes the same locks as a claim. It removes nothing if a lane was claimed after the caller
+//! read the records. If no other stream is left, it also drops schema `driftless`, but only if driftless' database role
+//! could create the schema again.
+
+use driftless_core::error::Result;
+use driftless_core::ledger::refuse_if_claimed;
+use driftless_core::model::{StreamId, StreamRecord};
+use tokio_postgres::Client;
+
+use super::{claim, ledger};
+use crate::conn::translate;
+use crate::writer::destination::Destination;
+use crate::writer::session::Session;
+
+const DELETES: [&str; 5] = [
+    "delete from driftless.position where stream = $1",
+    "delete from driftless.position where stream = '!held' and position = $1",
+    "delete from driftless.beat where stream = $1",
+    "delete from driftless.lane where stream = $1",
+    "delete from driftless.stream where name = $1",
+];
+const MAY_DROP_SCHEMA: &str = "\
+    select not exists (select from driftless.stream) and not exists (select from driftless.lane) \
+    and not exists (select from driftless.made_table where not settled) \
+    and has_database_privilege(current_database(), 'create') \
+    and exists (select from pg_namespace where nspname = 'driftless' and pg_has_role(nspowner, 'usage'))";
+
+/// Removes the records of a stream: see [`driftless_core::sink::Sink::forget`].
+pub async fn forget(destination: &Destination, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+    let session = Session::open(destination).await?;
+    let client = &session.client;
+    if !ledger::is_complete(client).await? {
+        return Ok(());
+    }
+    let broken = |error| translate(&error, format!("forget stream {stream}"));
+    client.batch_execute(claim::BEGIN).await.map_err(broken)?;
+    let removed = remove(client, stream, seen).await;
+    let end = if removed.is_ok() { "commit" } else { "rollback" };
+    client.batch_execute(end).await.map_err(broken)?;
+    removed
+}
+
+async fn remove(client: &Client, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+    let broken = |error| translate(&error, format!("forget stream {stream}"));
+    // Take the locks in the same order as a claim, to avoid a deadlock: first the stream's lock, then the lock for
+    // creating records.
+    for name in [stream.as_str(), ""] {
+        client.query(claim::LOCK, &[&name]).await.map_err(broken)?;
+    }
+    if let Some(record) = ledger::read(client, stream).await? {
+        refuse_if_claimed(stream, seen, &record)?;
+    }
+    for text in DELETES {
+        client.execute(text, &[&stream.as_str()]).await.map_err(broken)?;
+    }
+    if client.query_one_scalar::<bool, _>(MAY_DROP_SCHEMA, &[]).await.map_err(broken)? {
+        client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
+    }
+    Ok(())
+}

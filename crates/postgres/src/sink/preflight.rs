@@ -1,0 +1,47 @@
+//! Checks in advance whether claiming the stream or creating its tables would fail. Changes nothing.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Claim, Finding, Layout, Table};
+
+use super::{build, dry_run, ledger, ownership, teleport};
+use crate::conn::translate;
+use crate::kvrow;
+use crate::writer::destination::Destination;
+use crate::writer::locks;
+use crate::writer::session::Session;
+use crate::writer::target::Target;
+
+/// Finds the problems that driftless can detect before it copies the first row: see [`driftless_core::sink::Sink::preflight`].
+pub async fn preflight(
+    destination: &Destination,
+    claim: &Claim,
+    tables: &[Arc<Table>],
+    load: bool,
+) -> Result<Vec<Finding>> {
+    let session = Session::open(destination).await?;
+    let timeout = session.client.batch_execute(locks::SET_READ_TIMEOUT).await;
+    timeout.map_err(|error| translate(&error, "inspect the destination's tables"))?;
+    let mut refused = Vec::new();
+    let admitted = match ledger::inspect(&session.client, &claim.stream).await? {
+        Some(record) => driftless_core::ledger::refuse_other_layout(claim, &record.scope.layout),
+        None if destination.layout == Layout::Raw => Ok(()),
+        None if ledger::is_complete(&session.client).await? => ownership::refuse_neighbours(&session, claim).await,
+        None => Ok(()),
+    };
+    if let Err(error) = admitted {
+        refused.push(Finding::of_error(&error));
+    }
+    if destination.layout == Layout::Raw {
+        refused.extend(build::refusals(&session, destination, tables, load).await?);
+        return Ok(refused);
+    }
+    match teleport::is_complete(&session).await {
+        Err(error) => refused.push(Finding::of_error(&error)),
+        Ok(true) => {}
+        Ok(false) if Target::find(&session, &session.schema, "kv").await?.is_some() => {}
+        Ok(false) => refused.extend(dry_run::dry_run(&session, &[Arc::new(kvrow::shape(&session.schema))]).await?),
+    }
+    Ok(refused)
+}

@@ -1,0 +1,90 @@
+//! Creates the tables of Teleport's own schema, version 2, as Teleport's first start would.
+//!
+//! Invariant: an existing `kv` is checked and never altered.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Position, StreamMark};
+
+use crate::conn::translate;
+use crate::writer::session::Session;
+use crate::writer::target::Target;
+use crate::{ddl, kvrow};
+
+/// The version of Teleport's schema that driftless knows.
+const VERSION: i32 = 2;
+/// Takes the lock for creating Teleport's tables. The same lock guards the creation of driftless' own tables.
+const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
+
+/// Adds a mark to the checkpoint of every lane in the Teleport layout. The mark says that the table `kv` was replaced
+/// and its items are gone. If a lane writes to a `kv` in another schema, it gets the mark too, and resyncs needlessly.
+const REPLACED: &str = "insert into driftless.position (stream, lane, partition, position) \
+    select l.stream, l.lane, $2, $3 from driftless.lane l join driftless.stream s on s.name = l.stream where s.layout like $1 \
+    on conflict do nothing";
+
+/// Creates Teleport's tables, unless they exist. If `kv` is missing, the items that lanes have written earlier are
+/// gone. The same transaction then records this loss for each existing lane.
+///
+/// # Errors
+/// Config if an existing object has the name of one of these tables but is something else, or if Teleport's schema is
+/// newer than driftless knows.
+pub async fn create_tables(session: &Session) -> Result<()> {
+    let schema = &session.schema;
+    if is_complete(session).await? {
+        return Ok(());
+    }
+    let broken = |error| translate(&error, "create Teleport's tables in the destination");
+    let client = &session.client;
+    client.batch_execute("begin").await.map_err(broken)?;
+    client.query(LOCK, &[]).await.map_err(broken)?;
+    if Target::find(session, schema, "kv").await?.is_none() {
+        let shape = kvrow::shape(schema);
+        for statement in ddl::before_load(&shape)?.into_iter().chain(ddl::after_load(&shape)) {
+            client.batch_execute(&statement).await.map_err(broken)?;
+        }
+        let (mark, end) = (StreamMark::Replaced.id(), Position::End.to_string());
+        client.execute(REPLACED, &[&format!("{} %", Layout::Teleport), &mark.as_str(), &end]).await.map_err(broken)?;
+    }
+    for statement in ddl::teleport_version(schema) {
+        client.batch_execute(&statement).await.map_err(broken)?;
+    }
+    client.batch_execute("commit").await.map_err(broken)
+}
+
+/// Returns whether all of Teleport's tables exist. Changes nothing.
+///
+/// # Errors
+/// As [`create_tables`].
+pub async fn is_complete(session: &Session) -> Result<bool> {
+    let schema = &session.schema;
+    if schema.is_empty() {
+        return Err(Error::config(
+            "cannot open the destination: no schema in its search_path exists; create one, or change search_path",
+        ));
+    }
+    let Some(kv) = Target::find(session, schema, "kv").await? else { return Ok(false) };
+    let mut misfits = kv.misfits(&kvrow::shape(schema), &[]);
+    if !kv.has_key(&["key"]) {
+        misfits.push("has no unique index on key".into());
+    }
+    if !misfits.is_empty() {
+        return Err(Error::config(format!(
+            "cannot open the destination: its table {:?} is not Teleport's: it {}; use another database or schema",
+            kv.name,
+            misfits.join(", ")
+        )));
+    }
+    let broken = |error| translate(&error, "read the version of Teleport's tables in the destination");
+    if Target::find(session, schema, "backend_version").await?.is_none() {
+        return Ok(false);
+    }
+    let text = format!("select max(version) from {}", ddl::qualified(schema, "backend_version"));
+    let version: Option<i32> = session.client.query_one_scalar(&text, &[]).await.map_err(broken)?;
+    match version {
+        Some(version) if version > VERSION => Err(Error::config(format!(
+            "cannot open the destination: Teleport's tables there have version {version}, but this driftless knows \
+             only version {VERSION}; use a newer release"
+        ))),
+        // Teleport's first start upgrades an older version by itself.
+        version => Ok(version.is_some()),
+    }
+}

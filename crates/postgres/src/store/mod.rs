@@ -1,0 +1,466 @@
+//! The [`Store`] of PostgreSQL: reads the current rows of tables.
+//!
+//! The store usually reads a page of rows with `COPY … TO STDOUT (FORMAT binary)`, straight into the batch. There are
+//! two kinds of store:
+//! - A live store reads each page with its own statement. So a page shows the rows as they are at the time of the call.
+//!   If no index has the scan's order, the server sorts the keys once for many pages, see module `run`.
+//! - A frozen store reads in an exported snapshot, where nothing changes. So it keeps one statement per range open
+//!   between pages, and reads as fast as the server can send.
+//!
+//! Each page begins after the last key of the page before, not at a row number. So a row that does not change is read
+//! exactly once, even if other rows come and go. Nothing is written, and every session is read-only.
+
+mod copy;
+mod order;
+mod plan;
+mod range;
+mod reader_cache;
+mod run;
+mod sequences;
+mod sessions;
+mod tables;
+mod time;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use copy::{Fields, Rows};
+use driftless_core::backoff::Backoff;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Op, Position, Steps, Table};
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Stamp, Store};
+use driftless_core::telemetry::waits::Waiting;
+use futures_util::TryStreamExt;
+use plan::{Plan, Scratch, field};
+use range::Bounds;
+use reader_cache::{MAX_READERS, ReaderCache};
+use run::Run;
+use sessions::{Lease, Sessions};
+use tables::missing;
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use super::catalog::{self, Need, Refusal, Scope};
+use super::conn::{Endpoint, Session, translate};
+use super::shape::Shape;
+use super::{fingerprint, sequence};
+
+/// LIMIT: sessions in a store's pool: one for each open COPY statement, and two for everything else. Each [`Run`] opens
+/// one more session, outside the pool.
+const SESSIONS: usize = MAX_READERS + 2;
+/// LIMIT: disk pages (8 KiB each) to sample per range. The store cuts a table into ranges at sampled keys. A few
+/// hundred sampled rows per range are precise enough.
+const SAMPLE: u64 = 16;
+/// LIMIT: bytes of the server's answer that the store reads and discards after a page is full. Reading the answer to
+/// its end keeps the session usable. If more bytes remain, the store ends the session.
+const MAX_SKIPPED: usize = 1 << 20;
+/// A table with fewer bytes than this is one range.
+const SMALL: u64 = 4 << 20;
+
+/// Which tables a store reads.
+#[derive(Clone)]
+enum View {
+    /// The tables of a source.
+    Source(Scope, Need),
+    /// Teleport's table in a sink, if it exists.
+    TeleportSink,
+    /// A sink's copies of the source's tables. Tables that the sink lacks are left out.
+    RawSink { source: Endpoint, scope: Scope },
+    /// A sink's copies of these tables. The definitions were recorded earlier, so the source is not needed.
+    Copy(Vec<Shape>),
+}
+
+/// Reads the current rows of PostgreSQL tables.
+pub struct PgStore {
+    sessions: Sessions,
+    view: View,
+    /// If set, the store reads only tables of this publication.
+    publication: Option<String>,
+    /// The most recently logged list of tables that cannot be copied.
+    left_out: Mutex<Vec<Refusal>>,
+    plans: Mutex<HashMap<String, Arc<Plan>>>,
+    /// Open COPY statements, by range. Only used if the store reads in a snapshot.
+    streams: ReaderCache<Stream>,
+    /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
+    runs: ReaderCache<Run>,
+    /// The session whose transaction holds the snapshot of a frozen store.
+    _holder: Option<Client>,
+}
+
+/// A statement whose answer is being read.
+struct Stream {
+    rows: Rows,
+    lease: Lease,
+}
+
+impl PgStore {
+    /// Creates a store that reads the tables of a source. It connects when it is first needed.
+    pub fn source(endpoint: &Endpoint, scope: Scope, need: Need) -> Self {
+        Self::new(endpoint, View::Source(scope, need))
+    }
+
+    /// Creates a store that reads Teleport's table in a sink.
+    pub fn teleport_sink(endpoint: &Endpoint) -> Self {
+        Self::new(endpoint, View::TeleportSink)
+    }
+
+    /// Creates a store that reads a sink's copies of the source's tables, which it finds by name. The source's catalog
+    /// determines each table's key, and whether rows are encoded as text or binary. A table that the sink lacks is
+    /// skipped until it has been created.
+    pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
+        Self::new(endpoint, View::RawSink { source: source.clone(), scope })
+    }
+
+    /// Creates a store that reads a sink's copies of `tables`. Uses the given definitions, and does not connect to the
+    /// source.
+    ///
+    /// # Errors
+    /// Corrupt, for a table whose shape cannot be read.
+    pub fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
+        let tables = tables.iter().filter(|table| !table.is_pseudo());
+        let shapes = tables.map(|table| Shape::decode(&table.shape)).collect::<Result<_>>()?;
+        Ok(Self::new(endpoint, View::Copy(shapes)))
+    }
+
+    fn new(endpoint: &Endpoint, view: View) -> Self {
+        Self {
+            sessions: Sessions::new(endpoint, SESSIONS, None),
+            view,
+            publication: None,
+            left_out: Mutex::default(),
+            plans: Mutex::default(),
+            streams: ReaderCache::new(),
+            runs: ReaderCache::new(),
+            _holder: None,
+        }
+    }
+
+    /// Restricts the store to the tables of `publication`, as soon as that publication exists.
+    #[must_use]
+    pub fn following(mut self, publication: &str) -> Self {
+        self.publication = Some(publication.to_owned());
+        self
+    }
+
+    fn is_teleport(&self) -> bool {
+        matches!(self.view, View::TeleportSink | View::Source(Scope::Teleport, _))
+    }
+
+    /// Reads the table definitions from the catalog, and returns a [`Plan`] for reading each table. Reuses the cached
+    /// plan if a table's definition is unchanged.
+    async fn load(&self) -> Result<Vec<Arc<Plan>>> {
+        let client = self.sessions.endpoint().borrow().await?;
+        let shapes = match &self.view {
+            View::Source(scope, need) => {
+                let found = tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
+                if self.publication.is_none() {
+                    self.log_left_out(&found.refused);
+                }
+                found.tables
+            }
+            View::TeleportSink => catalog::teleport_counterpart(&client).await?.into_iter().collect(),
+            View::RawSink { source, scope } => {
+                let source = source.borrow().await?;
+                let found = tables::readable(&source, scope, Need::Scan, self.publication.as_deref()).await?;
+                source.give_back();
+                catalog::counterparts(&client, &found.tables).await?
+            }
+            View::Copy(shapes) => catalog::counterparts(&client, shapes).await?,
+        };
+        client.give_back();
+        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = Vec::with_capacity(shapes.len());
+        for shape in shapes {
+            loaded.push(match plans.get(&shape.table().name) {
+                Some(known) if known.shape == shape => Arc::clone(known),
+                _ => Arc::new(Plan::new(shape)?),
+            });
+        }
+        *plans = loaded.iter().map(|plan| (plan.table.name.clone(), Arc::clone(plan))).collect();
+        Ok(loaded)
+    }
+
+    /// Logs the tables that cannot be copied, unless the list is the same as last time. Not called if a stream follows
+    /// the source, because the stream reports these tables itself.
+    fn log_left_out(&self, refused: &[Refusal]) {
+        let mut logged = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
+        if *logged != *refused {
+            *logged = refused.to_vec();
+            for refusal in refused {
+                tracing::error!(
+                    table = %refusal.table,
+                    why = %refusal.why,
+                    "a table that matches `tables` is not copied"
+                );
+            }
+        }
+    }
+
+    /// Fails if a table that the configuration names cannot be replicated.
+    async fn require_all_tables(&self) -> Result<()> {
+        let View::Source(scope, need) = &self.view else { return Ok(()) };
+        let client = self.sessions.endpoint().borrow().await?;
+        let need = if self.publication.is_some() { Need::Tail } else { *need };
+        let found = catalog::find(&client, scope, need).await?;
+        client.give_back();
+        found.all().map(drop)
+    }
+
+    fn cached_plan(&self, table: &str) -> Option<Arc<Plan>> {
+        self.plans.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
+    }
+
+    /// Returns how to read a table; `None` if it does not exist.
+    async fn plan(&self, table: &str) -> Result<Option<Arc<Plan>>> {
+        if let Some(plan) = self.cached_plan(table) {
+            return Ok(Some(plan));
+        }
+        self.load().await?;
+        Ok(self.cached_plan(table))
+    }
+
+    async fn cut(&self, plan: &Plan, pages: u64, count: usize) -> Result<Vec<Bounds>> {
+        if count < 2 || !plan.order.is_indexed() {
+            return Ok(vec![Bounds::default()]);
+        }
+        let sampled_pages = SAMPLE * count as u64;
+        let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
+        let cursor_of = |fields: Fields<'_>| -> Result<Vec<u8>> {
+            let mut cursor = Vec::new();
+            plan.order.cursor_of_all(|index| fields.get(index), &mut cursor)?;
+            Ok(cursor)
+        };
+        let mut stream = self.copy_out(&plan.sample(percent)).await?;
+        let mut cursors = Vec::new();
+        while let Some(cursor) = stream.rows.next(cursor_of).await? {
+            cursors.push(cursor);
+        }
+        stream.lease.idle();
+        Ok(Bounds::cut(&cursors, count))
+    }
+
+    /// Returns the sizes of the tables in bytes, including partitions.
+    async fn sizes(&self, plans: &[Arc<Plan>]) -> Result<Vec<u64>> {
+        let oids: Vec<u32> = plans.iter().map(|plan| plan.shape.oid).collect();
+        let lease = self.sessions.take().await?;
+        let sql = "select pg_relation_size(o.oid) + coalesce((select sum(pg_relation_size(relid))
+                from pg_partition_tree(o.oid) where isleaf and relid <> o.oid), 0)::int8
+              from unnest($1::oid[]) with ordinality as o(oid, place) order by place";
+        let failed = |error| translate(&error, "look up the sizes of tables");
+        let rows = lease.client().query_typed(sql, &[(&oids, Type::OID_ARRAY)]).await.map_err(failed)?;
+        // The size is null if the table was dropped in the meantime.
+        let sizes = rows.iter().map(|row| row.try_get(0).map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs()));
+        sizes.collect::<Result<_, _>>().map_err(failed)
+    }
+
+    async fn cut_all(&self, count: usize) -> Result<Vec<Range>> {
+        let plans = self.load().await?;
+        let sizes = self.sizes(&plans).await?;
+        let total: u64 = sizes.iter().sum();
+        let mut ranges = Vec::new();
+        for (plan, size) in plans.iter().zip(sizes) {
+            let share = (count as u64 * size).div_ceil(total.max(1)).min(count as u64);
+            let share = if size < SMALL { 1 } else { usize::try_from(share).unwrap_or(1) };
+            for bounds in self.cut(plan, size / 8192, share).await? {
+                ranges.push(Range { name: bounds.name(&plan.table.name), table: Arc::clone(&plan.table) });
+            }
+        }
+        ranges.extend(self.sequences(&plans).await?.map(sequences::range));
+        Ok(ranges)
+    }
+
+    async fn page(&self, range: &Range, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
+        if range.table.is_pseudo() {
+            return self.scan_sequences(after, batch).await;
+        }
+        let (table, bounds) = Bounds::parse(&range.name, self.is_teleport())?;
+        let Some(plan) = self.plan(table).await? else { return Err(missing(table)) };
+        if !plan.shape.flat_key {
+            batch.steps = Steps::Cursor;
+        }
+        let frozen = self.sessions.is_frozen();
+        if *after == Position::Start {
+            self.runs.end(&range.name);
+        } else if !frozen && !plan.order.is_indexed() {
+            return self.page_of_run(range, &plan, &bounds, after, batch, fill).await;
+        }
+        let limit = (!frozen).then(|| plan.page_rows(fill));
+        let mut stream = match self.streams.take(&range.name, after) {
+            Some(stream) => stream,
+            None => self.open(&plan, &bounds, after, limit).await?,
+        };
+        let (before, index) = (batch.len(), batch.table(&plan.table));
+        let mut scratch = Scratch::default();
+        let mut ended = false;
+        // If the store is not frozen, each page has its own statement. Read its answer to the end, unless the rows are
+        // far longer than expected.
+        let most = if frozen { fill } else { fill.saturating_mul(2) };
+        while !ended && (batch.bytes() < most || batch.len() == before) {
+            ended = stream.rows.next(|row| plan.push_scanned(row, &mut batch, index, &mut scratch)).await?.is_none();
+        }
+        let count = batch.len() - before;
+        plan.record_page(count, batch.bytes());
+        if ended {
+            stream.lease.idle();
+            if limit.is_none_or(|limit| count < limit) {
+                batch.mark(Position::End);
+                return Ok(batch);
+            }
+        }
+        let at = batch.len().checked_sub(1).map_or_else(|| after.clone(), |last| batch.position(last));
+        batch.mark(at.clone());
+        if frozen && !ended {
+            self.streams.keep(&range.name, at, stream);
+        } else if !ended && stream.rows.skip_rest(MAX_SKIPPED).await? {
+            stream.lease.idle();
+        }
+        Ok(batch)
+    }
+
+    async fn open(&self, plan: &Plan, bounds: &Bounds, after: &Position, limit: Option<usize>) -> Result<Stream> {
+        let after = match after {
+            Position::Start => None,
+            Position::At { at, .. } => Some(&at[..]),
+            Position::End => return Err(Error::bug("cannot continue a scan: it has already ended")),
+        };
+        self.copy_out(&plan.scan(bounds, after, limit)?).await
+    }
+
+    async fn copy_out(&self, sql: &str) -> Result<Stream> {
+        let mut lease = self.sessions.take().await?;
+        lease.busy();
+        let stream = lease.client().copy_out(sql).await.map_err(|error| translate(&error, "read a table"))?;
+        Ok(Stream { rows: Rows::new(stream), lease })
+    }
+
+    async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
+        if table.is_pseudo() {
+            return self.get_sequences(keys, batch).await;
+        }
+        let Some(mut plan) = self.plan(&table.name).await? else {
+            // At a sink, a missing table simply has no rows.
+            return if matches!(self.view, View::Source(..)) { Err(missing(&table.name)) } else { Ok(batch) };
+        };
+        if !plan.serves(table)? {
+            self.load().await?;
+            plan = self.cached_plan(&table.name).ok_or_else(|| missing(&table.name))?;
+        }
+        if keys.is_empty() {
+            return Ok(batch);
+        }
+        let (sql, types) = plan.get(false);
+        let arrays = plan.key_arrays(keys)?;
+        let failed = |error| translate(&error, format_args!("get rows of table {:?}", table.name));
+        let mut lease = self.sessions.take().await?;
+        lease.busy();
+        let rows = lease.client().query_typed_raw(&sql, arrays.iter().zip(types)).await.map_err(failed)?;
+        let mut rows = std::pin::pin!(rows);
+        let index = batch.table(&plan.table);
+        let mut scratch = Scratch::default();
+        while let Some(row) = rows.try_next().await.map_err(failed)? {
+            plan.encode(|column| field(&row, column), &mut scratch)?;
+            batch.push(Op::Put, false, index, &scratch.key, &scratch.body, 0);
+        }
+        lease.idle();
+        Ok(batch)
+    }
+
+    /// Waits until every transaction that is now open has ended.
+    ///
+    /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
+    /// transactions. A snapshot would not show them all: its list stops at the highest transaction id that has already
+    /// *ended*.
+    async fn wait_for_open_transactions(&self) -> Result<()> {
+        // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
+        const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+        const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
+            where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
+        let lease = self.sessions.take().await?;
+        let open_transactions = async || {
+            let failed = |error| translate(&error, "look up the open transactions");
+            let rows = lease.client().query_typed(SQL, &[]).await.map_err(failed)?;
+            rows.first().map_or_else(|| Ok(Vec::new()), |row| row.try_get::<_, Vec<String>>(0)).map_err(failed)
+        };
+        let mut left = open_transactions().await?;
+        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
+        let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
+        while !left.is_empty() {
+            backoff.wait().await;
+            let now = open_transactions().await?;
+            left.retain(|id| now.contains(id));
+        }
+        Ok(())
+    }
+
+    async fn freeze(&self) -> Result<Box<dyn Store>> {
+        self.load().await?;
+        let holder = self.sessions.endpoint().session(&Session::READ).await?;
+        let failed = |error| translate(&error, "export a snapshot for reading");
+        holder.batch_execute("begin isolation level repeatable read read only").await.map_err(failed)?;
+        let snapshot = holder.query_one_scalar("select pg_catalog.pg_export_snapshot()", &[]).await.map_err(failed)?;
+        let plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Ok(Box::new(Self {
+            sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some(snapshot)),
+            publication: self.publication.clone(),
+            plans: Mutex::new(plans),
+            _holder: Some(holder),
+            ..Self::new(self.sessions.endpoint(), self.view.clone())
+        }))
+    }
+}
+
+impl Store for PgStore {
+    fn begin(&self) -> Fut<'_, ()> {
+        Box::pin(self.require_all_tables())
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async {
+            let plans = self.load().await?;
+            let sequences = self.sequences(&plans).await?;
+            Ok(plans.iter().map(|plan| Arc::clone(&plan.table)).chain(sequences).collect())
+        })
+    }
+
+    fn stamp(&self, table: &Table) -> Option<Stamp> {
+        let id = tables::id(table)?;
+        let fingerprint = self.cached_plan(&table.name).map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
+        Some(Stamp { id, fingerprint, is_continuous: fingerprint::is_gapless })
+    }
+
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(self.cut_all(count))
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async move {
+            let (table, _) = Bounds::parse(name, self.is_teleport())?;
+            if table == sequence::TABLE {
+                return Ok(sequences::range(sequence::table()));
+            }
+            let plan = self.plan(table).await?.ok_or_else(|| missing(table))?;
+            // An abandoned scan of this range may have left its sorted keys. Drop them, because they lack the keys that
+            // were added since.
+            self.runs.end(name);
+            Ok(Range { name: name.to_owned(), table: Arc::clone(&plan.table) })
+        })
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        Box::pin(self.page(range, after, batch, fill_bytes))
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(self.rows_of(table, keys, batch))
+    }
+
+    fn visible(&self) -> Fut<'_, ()> {
+        Box::pin(async { if self.sessions.is_frozen() { Ok(()) } else { self.wait_for_open_transactions().await } })
+    }
+
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+        Box::pin(async { self.freeze().await.map(Some) })
+    }
+}

@@ -1,0 +1,124 @@
+//! Keeps a pool of read-only sessions, all with the same view of the data.
+//!
+//! A session that was in use during an error is not reused. If a caller stops reading a query's result early, the pool
+//! terminates the query from another session. Otherwise the server would finish a large query whose result is no longer
+//! needed.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use driftless_core::error::{Error, Result};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_postgres::Client;
+
+use super::super::conn::{Endpoint, Session, translate};
+
+/// A pool of read-only sessions that all have the same view of the data.
+#[derive(Clone)]
+pub struct Sessions(Arc<Inner>);
+
+struct Inner {
+    endpoint: Endpoint,
+    /// The exported snapshot that all sessions read in. Without one, each statement sees the current data.
+    snapshot: Option<String>,
+    idle: Mutex<Vec<Member>>,
+    permits: Arc<Semaphore>,
+}
+
+struct Member {
+    client: Client,
+    /// Process ID of the session at the server, needed to terminate it.
+    pid: i32,
+}
+
+/// A session in use. When dropped, it returns to the pool, unless an answer is still being read.
+pub struct Lease {
+    member: Option<Member>,
+    sessions: Sessions,
+    busy: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Sessions {
+    /// Creates a pool of at most `count` sessions.
+    pub fn new(endpoint: &Endpoint, count: usize, snapshot: Option<String>) -> Self {
+        let permits = Arc::new(Semaphore::new(count));
+        Self(Arc::new(Inner { endpoint: endpoint.clone(), snapshot, idle: Mutex::default(), permits }))
+    }
+
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.0.endpoint
+    }
+
+    /// Whether all sessions read in one exported snapshot.
+    pub fn is_frozen(&self) -> bool {
+        self.0.snapshot.is_some()
+    }
+
+    /// Takes a session from the pool. Waits until one is free.
+    pub async fn take(&self) -> Result<Lease> {
+        let permit = Arc::clone(&self.0.permits).acquire_owned().await;
+        let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
+        let idle = std::iter::from_fn(|| self.0.idle.lock().unwrap_or_else(PoisonError::into_inner).pop())
+            .find(|member| !member.client.is_closed());
+        let member = match idle {
+            Some(member) => member,
+            None => self.connect().await?,
+        };
+        Ok(Lease { member: Some(member), sessions: self.clone(), busy: false, _permit: permit })
+    }
+
+    async fn connect(&self) -> Result<Member> {
+        let client = self.0.endpoint.session(&Session::READ).await?;
+        let failed = |error| translate(&error, "open a session for reading");
+        let pid = client.query_one_scalar("select pg_catalog.pg_backend_pid()", &[]).await.map_err(failed)?;
+        if let Some(snapshot) = &self.0.snapshot {
+            let begin =
+                format!("begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'");
+            // If this fails, the session that held the snapshot is gone, and the snapshot with it.
+            client.batch_execute(&begin).await.map_err(|error| {
+                Error::transient("cannot read from a snapshot: the server no longer has it")
+                    .because(translate(&error, "use an exported snapshot"))
+            })?;
+        }
+        Ok(Member { client, pid })
+    }
+}
+
+impl Lease {
+    pub fn client(&self) -> &Client {
+        &self.member.as_ref().expect("a lease must have its session until it is dropped").client
+    }
+
+    /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
+    /// query.
+    pub fn busy(&mut self) {
+        self.busy = true;
+    }
+
+    /// Marks the session as idle: the query's result was read to its end.
+    pub fn idle(&mut self) {
+        self.busy = false;
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let Some(member) = self.member.take() else { return };
+        if !self.busy {
+            if !member.client.is_closed() {
+                self.sessions.0.idle.lock().unwrap_or_else(PoisonError::into_inner).push(member);
+            }
+            return;
+        }
+        let (endpoint, pid) = (self.sessions.0.endpoint.clone(), member.pid);
+        // Without a runtime, the process is about to exit. The server then ends the query at its next write.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                if let Ok(client) = endpoint.session(&Session::ADMIN).await {
+                    drop(client.execute("select pg_catalog.pg_terminate_backend($1)", &[&pid]).await);
+                }
+                drop(member);
+            });
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Selects the tables of a source that a store reads.
+//!
+//! Invariant: if a stream follows the source, the store reads only tables that the stream covers. driftless would copy
+//! any other table once and never update it, so the copy would silently become outdated. The tables that cannot be
+//! replicated are returned separately, so that the caller can report them.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Table;
+use tokio_postgres::Client;
+
+use crate::admin::publication;
+use crate::catalog::{self, Found, Need, Scope};
+use crate::name::TableName;
+use crate::shape::Shape;
+
+/// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
+/// The result then contains only published tables or, if the publication does not exist yet, the tables that could be
+/// published.
+///
+/// # Errors
+/// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
+pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, following: Option<&str>) -> Result<Found> {
+    let need = if following.is_some() { Need::Tail } else { need };
+    let mut found = catalog::find(client, scope, need).await?;
+    if *scope == Scope::Teleport {
+        found = Found { tables: found.all()?, refused: Vec::new() };
+    }
+    let Some(name) = following else { return Ok(found) };
+    if let Some(state) = publication::inspect(client, name).await? {
+        // Teleport's table is always included: without it there is nothing to follow.
+        found.tables.retain(|shape| *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name));
+        for shape in &mut found.tables {
+            shape.published = state.fingerprint(&TableName::new(&shape.schema, &shape.name));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the table's object id. It changes if the table is dropped and created again. See
+/// [`driftless_core::store::Stamp::id`].
+pub(super) fn id(table: &Table) -> Option<String> {
+    let oid = Shape::of(table).ok().map(|shape| shape.oid).filter(|oid| *oid != 0)?;
+    // Earlier releases did not quote names, so they could confuse a table whose name needs quotes with another table.
+    // The `q` makes the id differ from the one that they recorded. So after an upgrade, driftless compares the table
+    // with its copy once.
+    let distinct = if table.name.contains('"') { "q" } else { "" };
+    Some(format!("{oid}{distinct}"))
+}
+
+/// Returns the error for a table that is not among the store's tables.
+pub(super) fn missing(table: &str) -> Error {
+    let table = if table.is_empty() { "kv" } else { table };
+    let what = format!("cannot read table {table:?}: it does not exist, or the configuration no longer includes it");
+    Error::refused(what)
+}

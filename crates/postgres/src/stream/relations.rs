@@ -1,0 +1,307 @@
+//! Matches the stream's description of a table with the catalog's, and decides whether the stream can follow the table.
+//!
+//! The stream describes a table's columns at the stream's current position. The catalog knows everything about the
+//! table, but only as it is now. Invariant: a body (an encoded row) has the columns of its table's shape. The stream
+//! handles a change of the table as follows:
+//! - A new column is replicated.
+//! - A changed key stops the stream with an error. The sink still uses the old key, and could overwrite one row with
+//!   another. A column that was dropped, renamed or given another type also stops the stream.
+//! - A table that has lost its key leaves the stream; the others continue.
+//! - A renamed table causes a gap, which a resync corrects. A column whose values the stream lacks also causes a gap.
+//!
+//! This module does not see schema changes made while driftless was stopped. At the next start, `Sink::prepare`
+//! compares the destination's tables with the source's.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Table;
+use driftless_core::source::Fut;
+use hashbrown::HashMap;
+
+use super::sequences::{self, Serial};
+use crate::catalog::{self, Sequences};
+use crate::kvrow::Kv;
+use crate::name;
+use crate::shape::{Column, Shape};
+use crate::wire::Lsn;
+use crate::wire::pgoutput::{Relation, RelationColumn, Tuple};
+
+/// The lookups in the source's catalog that the stream needs.
+pub(super) trait Definitions: Send + Sync {
+    /// Returns a table as it is now; `None` if it no longer exists. A caller may drop the future: the next call for
+    /// this table continues the same query.
+    fn shape(&self, oid: u32) -> Fut<'_, Option<Shape>>;
+    /// Returns the table as it was when the stream was opened, if it existed then.
+    fn shape_at_open(&self, oid: u32) -> Option<&Shape>;
+    /// Takes the table `oid`, which has lost its key, out of the publication.
+    ///
+    /// # Errors
+    /// PositionLost if the table has a key again by now, and so stays published. Refused if only an operator can remove
+    /// the table from the publication.
+    fn withdraw(&self, oid: u32) -> Fut<'_, ()>;
+    /// Returns a type's name as `format_type` prints it.
+    fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String>;
+    /// Reads the current values of the replicated sequences. The `Lsn` is where the log ended just before that read.
+    fn sequences(&self) -> Fut<'_, (Lsn, Sequences)>;
+    /// Whether the table is replicated. A publication that driftless did not create may have more tables.
+    fn is_replicated(&self, schema: &str, name: &str) -> bool;
+}
+
+/// A table whose changes are followed.
+pub(super) struct Followed {
+    pub(super) table: Arc<Table>,
+    pub(super) shape: Shape,
+    /// Converts rows of Teleport's `kv` to binary, if they come as text (servers before version 14).
+    pub(super) text: Option<Kv>,
+    pub(super) serials: Vec<Serial>,
+}
+
+impl Followed {
+    pub(super) fn new(shape: Shape, text: Option<Kv>) -> Self {
+        Self { table: shape.table(), serials: sequences::serials(&shape), shape, text }
+    }
+
+    /// Converts a text row of Teleport's `kv` to binary; returns any other `tuple` unchanged. `space` holds the result
+    /// if a conversion was needed.
+    #[inline]
+    pub(super) fn normalize<'t>(&self, tuple: Tuple<'t>, space: &'t mut Vec<u8>) -> Result<Tuple<'t>> {
+        let Some(kv) = &self.text else { return Ok(tuple) };
+        kv.to_binary(tuple.body, space)?;
+        Ok(Tuple { body: space, ..tuple })
+    }
+}
+
+/// The tables that this stream has described, by oid; `None` for a table that is not replicated.
+#[derive(Default)]
+pub(super) struct Relations(HashMap<u32, Option<Followed>, foldhash::fast::RandomState>);
+
+impl Relations {
+    #[inline]
+    pub(super) fn get(&self, oid: u32) -> Result<Option<&Followed>> {
+        match self.0.get(&oid) {
+            Some(known) => Ok(known.as_ref()),
+            None => Err(Error::corrupt(
+                "cannot read the PostgreSQL stream: the server sent a change of a table that it has not described",
+            )),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn insert(&mut self, oid: u32, followed: Option<Followed>) {
+        self.0.insert(oid, followed);
+    }
+
+    /// Returns the name of the table `oid` for an error message.
+    pub(super) fn name(&self, oid: u32) -> String {
+        match self.0.get(&oid) {
+            Some(Some(followed)) => format!("table {:?}", followed.shape.full_name()),
+            _ => format!("a table (oid {oid})"),
+        }
+    }
+
+    /// Processes the stream's description of a table. Fails if the stream cannot follow the table any more.
+    pub(super) async fn describe(&mut self, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
+        let before = self.0.get(&relation.oid).and_then(Option::as_ref);
+        let (schema, table) = name_at_the_sink(relation, before, definitions).await?;
+        if !definitions.is_replicated(&schema, &table) {
+            self.0.insert(relation.oid, None);
+            return Ok(());
+        }
+        let name = name::text(&schema, &table);
+        let named = |error: Error| error.during(format!("follow table {name:?}"));
+        if !has_replica_identity(relation) {
+            return self.leave_out(relation.oid, definitions).await.map_err(named);
+        }
+        if let Some(before) = before {
+            refuse_missing_values(&before.shape, relation, definitions).await.map_err(named)?;
+            refuse_altered(&before.shape, relation).map_err(named)?;
+        }
+        let same = before.is_some_and(|before| before.shape.columns.len() == relation.columns().count());
+        // With REPLICA IDENTITY FULL, the description does not show the key, so look it up.
+        if same && relation.identity != b'f' {
+            return Ok(());
+        }
+        let now = match definitions.shape(relation.oid).await {
+            Ok(Some(now)) => now,
+            // The source has already dropped the table. The stream will reach that change later.
+            Ok(None) if same => return Ok(()),
+            // The table has already lost its key at the source, so leave it out now.
+            Err(error) if error.fault() == Fault::Config => {
+                return self.leave_out(relation.oid, definitions).await.map_err(named);
+            }
+            Err(error) => return Err(error),
+            Ok(None) => {
+                let what = "it was dropped at the source; if that was intended, remove it from `tables` and start \
+                            again; its rows stay at the destination";
+                return Err(named(Error::config(what)));
+            }
+        };
+        // The destination identifies rows by the key that the table had when the stream was opened.
+        let known = before.map(|before| &before.shape).or_else(|| definitions.shape_at_open(relation.oid));
+        if known.is_some_and(|known| key(known) != key(&now)) {
+            return Err(named(key_changed(&key(&now))));
+        }
+        if same {
+            return Ok(());
+        }
+        let mut columns = Vec::new();
+        for column in relation.columns() {
+            columns.push(definition(column, &now, before, definitions).await?);
+        }
+        let mut shape = with_columns(now, columns, relation).map_err(named)?;
+        (shape.schema, shape.name) = (schema, table);
+        let text = if shape.flat_key && !shape.binary { Some(Kv::of(&shape)?) } else { None };
+        if text.is_some() {
+            catalog::set_form(&mut shape, true);
+        }
+        self.0.insert(relation.oid, Some(Followed::new(shape, text)));
+        Ok(())
+    }
+
+    /// Stops following a table that has lost its key. When the table has a key again, a resync copies it again.
+    async fn leave_out(&mut self, oid: u32, definitions: &dyn Definitions) -> Result<()> {
+        definitions.withdraw(oid).await?;
+        self.0.insert(oid, None);
+        Ok(())
+    }
+}
+
+/// Returns the table `oid` as it is now; `None` if it no longer exists or can no longer be replicated.
+async fn current_shape(oid: u32, definitions: &dyn Definitions) -> Result<Option<Shape>> {
+    definitions.shape(oid).await.or_else(|error| if error.fault() == Fault::Config { Ok(None) } else { Err(error) })
+}
+
+/// Returns the schema and name under which the sink knows a table. That is the name that the table had at the source
+/// when the stream was opened. `relation` may have an older name, if it describes changes from before a rename.
+///
+/// # Errors
+/// PositionLost if the table was renamed since the stream was opened.
+async fn name_at_the_sink(
+    relation: &Relation<'_>,
+    before: Option<&Followed>,
+    definitions: &dyn Definitions,
+) -> Result<(String, String)> {
+    let schema = if relation.schema.is_empty() { "pg_catalog" } else { relation.schema };
+    let known = definitions.shape_at_open(relation.oid).or_else(|| before.map(|before| &before.shape));
+    let Some(known) = known.filter(|known| (&*known.schema, &*known.name) != (schema, relation.name)) else {
+        return Ok((schema.to_owned(), relation.name.to_owned()));
+    };
+    let now = current_shape(relation.oid, definitions).await?;
+    if now.is_some_and(|now| now.full_name() != known.full_name()) {
+        return Err(Error::position_lost(format!(
+            "cannot follow table {:?}: it was renamed to {:?} at the source; driftless copies it again under the \
+             new name",
+            known.full_name(),
+            name::text(schema, relation.name)
+        )));
+    }
+    Ok((known.schema.clone(), known.name.clone()))
+}
+
+/// Fails if the stream's description of a table omits a column that the source still has, or lists it out of order.
+/// Possible causes: the publication leaves the column out, the column was dropped and added again, or two columns have
+/// swapped names.
+async fn refuse_missing_values(before: &Shape, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
+    let mut rest = relation.columns();
+    let Some(column) = before.columns.iter().find(|column| !rest.any(|now| now.name == column.name)) else {
+        return Ok(());
+    };
+    let now = current_shape(relation.oid, definitions).await?;
+    if now.is_none_or(|now| now.column(&column.name).is_none()) {
+        return Ok(());
+    }
+    Err(Error::position_lost(format!(
+        "its column {:?} was altered or left out of the publication at the source, so the stream lacks some of the \
+         column's values; driftless resyncs the copy automatically",
+        column.name
+    )))
+}
+
+const ADVICE: &str = "make the same change at the destination, then start again";
+
+/// Fails if the table's columns or key were changed in a way that an operator must repeat at the destination.
+fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
+    // New columns come last, or anywhere if the publication has a column list. The older columns keep their order.
+    let mut rest = relation.columns();
+    for column in &before.columns {
+        let Some(now) = rest.find(|now| now.name == column.name) else {
+            return Err(Error::config(format!(
+                "its column {:?} was dropped, renamed or made a generated column at the source; {ADVICE}",
+                column.name
+            )));
+        };
+        if (now.type_oid, now.typmod) != (column.type_oid, column.typmod) {
+            let what = format!("the type of its column {:?} was changed at the source; {ADVICE}", column.name);
+            return Err(Error::config(what));
+        }
+    }
+    match is_keyed_by(before, relation) {
+        true => Ok(()),
+        false => Err(key_changed(&relation.columns().filter(|column| column.key).map(|c| c.name).collect::<Vec<_>>())),
+    }
+}
+
+/// Whether the table has a replica identity: columns that identify the row of an update or delete.
+fn has_replica_identity(relation: &Relation<'_>) -> bool {
+    relation.identity != b'n' && relation.columns().any(|column| column.key)
+}
+
+/// Whether the replica identity is FULL, or consists of exactly the key columns of `shape`.
+fn is_keyed_by(shape: &Shape, relation: &Relation<'_>) -> bool {
+    let ours = key(shape);
+    let logged = || relation.columns().filter(|column| column.key);
+    relation.identity == b'f' || logged().count() == ours.len() && logged().all(|column| ours.contains(&column.name))
+}
+
+/// Returns the names of the columns of a table's key.
+fn key(shape: &Shape) -> Vec<&str> {
+    shape.key.iter().filter_map(|&index| shape.columns.get(index)).map(|column| column.name.as_str()).collect()
+}
+
+fn key_changed(now: &[&str]) -> Error {
+    Error::config(format!("the table's key was changed to ({}) at the source; {ADVICE}", now.join(", ")))
+}
+
+/// Returns the definition of `column` at the stream's current position.
+async fn definition(
+    column: RelationColumn<'_>,
+    now: &Shape,
+    before: Option<&Followed>,
+    definitions: &dyn Definitions,
+) -> Result<Column> {
+    let same = |known: &&Column| {
+        known.name == column.name && (known.type_oid, known.typmod) == (column.type_oid, column.typmod)
+    };
+    let known = now.columns.iter().find(same).or_else(|| before.and_then(|b| b.shape.columns.iter().find(same)));
+    if let Some(known) = known {
+        return Ok(known.clone());
+    }
+    // The source has already dropped or altered this column. The stream will stop when it reaches that change.
+    Ok(Column {
+        name: column.name.to_owned(),
+        type_oid: column.type_oid,
+        typmod: column.typmod,
+        type_name: definitions.type_name(column.type_oid, column.typmod).await?,
+        base_oid: column.type_oid,
+        ..Column::default()
+    })
+}
+
+/// Returns the table's definition at the stream's current position: the catalog's definition, but with `columns`.
+fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -> Result<Shape> {
+    let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
+    let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
+    // The next changes were logged with the old key, but the destination already identifies rows by the new one.
+    let Some(indexes) = indexes else {
+        return Err(Error::position_lost(
+            "the table's key was changed at the source; driftless resyncs the copy automatically",
+        ));
+    };
+    (now.key, now.columns) = (indexes, columns);
+    Ok(now)
+}
+
+#[cfg(test)]
+#[path = "relations_tests.rs"]
+mod tests;

@@ -1,0 +1,251 @@
+//! Implements `Source` for PostgreSQL: reads its head, pins a start position, and opens the tail of changes.
+//!
+//! `catalog` finds the tables. `admin` creates the slot and the publication, and checks that the slot can deliver all
+//! changes from the start position. `receiver` and `tail` read the stream. Invariant: a stream is opened only after
+//! this check, and after the previous replication connection of this process has released the slot.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Layout};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use tokio_postgres::Client;
+
+use super::definitions::Catalog;
+use super::receiver::{self, Plan};
+use super::table_changes::{self, Tables};
+use super::tail::PostgresTail;
+use super::watch::Watch;
+use super::{lock, partitions};
+use crate::admin::head::{self, HeadTracker, Identity};
+use crate::admin::{TableName, pin, prove, publication, slot, waits_for};
+use crate::catalog::{self, Need, Scope};
+use crate::conn::{Endpoint, ReplicationConn, Session};
+use crate::options::Options;
+use crate::wire::Lsn;
+
+/// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
+/// After this wait, driftless asks the server whether the slot is still in use.
+const LAST_STREAM: Duration = Duration::from_secs(5);
+/// LIMIT: one change may use the setting `memory` divided by this number, within the bounds of [`FRAME`].
+const CHANGE_SHARE: usize = 4;
+/// LIMIT: the maximum size of one change depends on `memory`, but always lies between these two values. Rows up to 1
+/// MiB are common, and PostgreSQL accepts no row above 1 GiB.
+const FRAME: (usize, usize) = (1 << 20, 1 << 30);
+
+/// A PostgreSQL source. It has one tail at a time, because a slot has one reader.
+pub struct PostgresSource {
+    options: Options,
+    endpoint: Endpoint,
+    feed: Endpoint,
+    /// The session that reads the source's head (its newest log position) once a second.
+    client: tokio::sync::Mutex<Option<(Client, HeadTracker)>>,
+    /// The server's identity, as the last connection reported it.
+    identity: Mutex<Option<Identity>>,
+    /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
+    whole_until: Mutex<Lsn>,
+    watch: Watch,
+}
+
+impl PostgresSource {
+    /// Creates the source from its options. Does not connect.
+    ///
+    /// # Errors
+    /// Config, for a connection string or a pattern that cannot be read.
+    pub fn new(options: &Options) -> Result<Self> {
+        let feed = Endpoint::feed(options)?;
+        Ok(Self {
+            endpoint: Endpoint::new(options)?,
+            watch: Watch::new(options, Scope::of(options)?, feed.clone()),
+            feed,
+            options: options.clone(),
+            client: tokio::sync::Mutex::default(),
+            identity: Mutex::default(),
+            whole_until: Mutex::default(),
+        })
+    }
+
+    async fn identify(&self, conn: &mut ReplicationConn) -> Result<Identity> {
+        let identity = head::identify(conn).await?;
+        *lock(&self.identity) = Some(identity.clone());
+        Ok(identity)
+    }
+
+    async fn known_identity(&self) -> Result<Identity> {
+        let known = lock(&self.identity).clone();
+        match known {
+            Some(identity) => Ok(identity),
+            None => self.identify(&mut self.feed.replication().await?).await,
+        }
+    }
+
+    async fn ask_head(&self) -> Result<Checkpoint> {
+        let identity = self.known_identity().await?;
+        let mut held = self.client.lock().await;
+        if held.as_ref().is_none_or(|(client, _)| client.is_closed()) {
+            *held = Some((self.feed.session(&Session::ADMIN).await?, HeadTracker::default()));
+        }
+        let Some((client, ended)) = held.as_mut() else {
+            return Err(Error::bug("cannot read the source's head: driftless has no connection for it"));
+        };
+        let at = ended.ask(client).await?;
+        // The caller may wait for the tail to reach this head, so ask the server for its position more often.
+        if let Some(link) = self.watch.link() {
+            link.hurry_to(at);
+        }
+        Ok([(identity.partition(&self.options.slot()), at.position())].into_iter().collect())
+    }
+
+    async fn make_pin(&self, again: bool) -> Result<Checkpoint> {
+        let client = self.endpoint.session(&Session::ADMIN).await?;
+        self.withdraw_keyless(&client).await?;
+        let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
+        // Read the partitions before the pin, so that later changes are noticed.
+        let partitions = partitions::read(&client, &found.tables).await?;
+        let mut tables: Tables = if again && self.options.layout == Layout::Raw {
+            let publication = (&*self.options.publication(), self.options.manage_publication);
+            table_changes::pinnable(&client, publication, &found).await?
+        } else {
+            table_changes::states(&found.all()?)
+        };
+        let names: Vec<TableName> = tables.keys().cloned().collect();
+        drop(client);
+        let followed = self.watch.link().is_some_and(|link| link.is_followed());
+        let pin = pin::pin(&self.feed, &self.options, &names, followed).await?;
+        tables.iter_mut().for_each(|(name, table)| table.published = pin.published.fingerprint(name));
+        self.watch.pinned(tables, partitions, followed).await;
+        let checkpoint = pin.checkpoint(&self.options.slot());
+        *lock(&self.identity) = Some(pin.identity);
+        Ok(checkpoint)
+    }
+
+    async fn open(&self, from: &Checkpoint, pool: &Pool) -> Result<PostgresTail> {
+        if let Some(last) = self.watch.link() {
+            // If that connection does not close in time, the slot is still in use, and the check below reports that.
+            drop(tokio::time::timeout(LAST_STREAM, last.closed()).await);
+        }
+        let name = self.options.slot();
+        let mut conn = self.feed.replication().await?;
+        let client = self.feed.session(&Session::ADMIN).await?;
+        self.withdraw_keyless(&client).await?;
+        let scope = Scope::of(&self.options)?;
+        let found = catalog::find(&client, &scope, Need::Tail).await?;
+        self.watch.admit(&client, &found).await?;
+        // `admit` has reported the tables that cannot be followed. The stream follows the others.
+        let tables = match self.options.layout {
+            Layout::Raw => found.tables,
+            Layout::Teleport => found.all().map_err(Error::blame_server)?,
+        };
+        let identity = self.identify(&mut conn).await?;
+        let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
+        let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
+        if let Some(state) = &state {
+            pin::refuse_foreign(state, &name, &identity.database, &self.feed)?;
+        }
+        let flushed = head::flushed(&client).await?;
+        let server = prove::Server { identity: &identity, flushed, ancestors: &ancestors };
+        let start = prove::prove(&server, &name, state.as_ref(), from)?;
+
+        if waits_for(&setting(&mut conn, "synchronous_standby_names").await?, self.feed.application_name()) {
+            tracing::warn!(
+                stream = self.options.stream,
+                "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
+                 destination: `driftless check` prints the statement that corrects this setting"
+            );
+        }
+
+        let binary = tables.first().is_some_and(|table| table.binary) && conn.server_version >= 140_000;
+        let plan = Plan {
+            slot: name.clone(),
+            publication: self.options.publication(),
+            start,
+            version: conn.server_version,
+            binary,
+            streaming: self.may_stream(start, flushed),
+            timeout: sender_timeout(&mut conn).await?,
+            max_frame: (self.options.memory / CHANGE_SHARE).clamp(FRAME.0, FRAME.1),
+        };
+        let ReplicationConn { stream, buf, .. } = conn;
+        let link = receiver::start(stream, &buf, plan).await?;
+        self.watch.tail_opened(&link);
+        let partition = identity.partition(&name);
+        if scope == Scope::Teleport && tables.is_empty() {
+            return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no Teleport table"));
+        }
+        let publication = (self.options.publication(), self.options.manage_publication);
+        let definitions = Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables));
+        let (position, state_dir) = (from.get(&partition).clone(), self.options.state_dir.clone());
+        let sequences_every = (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
+        PostgresTail::new(link, partition, &position, pool.clone(), definitions, sequences_every, state_dir)
+    }
+
+    async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
+        publication::withdraw_keyless(client, &self.options.publication(), self.options.manage_publication).await
+    }
+
+    /// Whether a stream that begins at `start` may use the option `streaming`, with which the server sends transactions
+    /// before they commit. `flushed` is the end of the server's log.
+    ///
+    /// With `streaming`, the server reports an internal error if a subtransaction altered a table and was rolled back.
+    /// The server can decode such a transaction only after its end. So after this error, driftless remembers `flushed`.
+    /// Streams that begin before the remembered position do not use `streaming`.
+    fn may_stream(&self, start: Lsn, flushed: Lsn) -> bool {
+        let mut until = lock(&self.whole_until);
+        if self.watch.link().is_some_and(|last| last.decode_failed()) {
+            tracing::warn!(
+                stream = self.options.stream,
+                "the source's server failed to decode a transaction that was still open, so driftless asks \
+                 only for committed transactions until it reaches log position {flushed}"
+            );
+            *until = flushed;
+        }
+        start >= *until
+    }
+}
+
+impl Source for PostgresSource {
+    driftless_core::without!(keep);
+
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.ask_head())
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.make_pin(false))
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(self.make_pin(true))
+    }
+
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        Box::pin(pin::confirmed_checkpoint(&self.feed, &self.options))
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.watch.problem()
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.watch.is_half_full()
+    }
+}
+
+/// Returns the server's `wal_sender_timeout`; zero if it has none.
+async fn sender_timeout(conn: &mut ReplicationConn) -> Result<Duration> {
+    let millis = setting(conn, "wal_sender_timeout").await?.parse().map(Duration::from_millis);
+    millis.map_err(|_| Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number"))
+}
+
+/// Returns a setting's value as `pg_settings` shows it, without a unit; empty if the server has no such setting.
+async fn setting(conn: &mut ReplicationConn, name: &str) -> Result<String> {
+    let sql = format!("select setting from pg_catalog.pg_settings where name = '{name}'");
+    let rows = conn.simple_query(&sql).await.map_err(|error| error.during(format!("ask PostgreSQL for {name}")))?;
+    Ok(rows.into_iter().next().and_then(|row| row.into_iter().next()?).unwrap_or_default())
+}

@@ -1,0 +1,405 @@
+//! Finds tables whose changes should be in the stream but are not. For example, a table was created after the stream's
+//! pin, or an operator published it by hand. Or the table or the publication was dropped, recreated or altered. The
+//! server does not always report these events.
+//!
+//! driftless compares the catalog with the tables of the last pin to decide whether the stream must end. Invariants:
+//! - A new table ends the stream only if the next pin can add it. A pin cannot add a table that another role owns.
+//! - If only an operator can add a table, driftless reports what to do. The stream continues, even after a restart.
+//! - If changes of a table may be missing, the stream ends at once, even if only an operator can fix the cause. The
+//!   server does not report such a loss, so the table would just look idle.
+//! - A renamed table also ends the stream. driftless recognizes the table by its object id.
+//! - A published table that can no longer be replicated is an error, because the stream still brings its changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use driftless_core::error::{Error, Result};
+use tokio_postgres::Client;
+
+use crate::admin::publication::{self, State};
+use crate::admin::{TableName, quoted};
+use crate::catalog::{Found, Refusal};
+use crate::conn::translate;
+use crate::fingerprint;
+use crate::shape::Shape;
+
+pub(super) type Tables = BTreeMap<TableName, TableState>;
+
+/// The state of a table, recorded to detect later changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct TableState {
+    /// The object id, which distinguishes the table from earlier ones of the same name.
+    pub(super) oid: u32,
+    /// How the table is published, see [`State::fingerprint`]; empty if unknown.
+    pub(super) published: String,
+    /// The parts of the table's definition that show whether the stream may have missed changes, see [`fingerprint`].
+    definition: String,
+}
+
+impl TableState {
+    /// Whether the stream has every change made to the table between the catalog states `self` and `now`.
+    fn has_no_gap_until(&self, now: &Self) -> bool {
+        let is_published_alike = self.published.is_empty() || self.published == now.published;
+        self.oid == now.oid && is_published_alike && fingerprint::is_gapless(&self.definition, &now.definition)
+    }
+}
+
+/// The differences between the source's catalog now and at the last pin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Differences {
+    /// Tables whose copy may be incomplete. Such a table was removed from the publication, was altered, or was
+    /// published by hand and never copied.
+    pub(super) incomplete: Vec<TableName>,
+    /// Renamed tables: the old name, then the new one.
+    pub(super) renamed: Vec<(TableName, TableName)>,
+    /// Tables to which partitions with rows were attached.
+    pub(super) attached: Vec<TableName>,
+    /// Tables that the next pin adds.
+    pub(super) added: Vec<TableName>,
+    /// The number of tables for which an operator must act.
+    pub(super) blocked: usize,
+    /// A message for the operator: why the `blocked` tables are not replicated, and which statements to run.
+    pub(super) why: String,
+    /// Tables that are in the stream and can no longer be replicated.
+    pub(super) unreplicable: Vec<Refusal>,
+}
+
+/// The current state of the source's tables and of the publication.
+#[derive(Clone, Debug, Default)]
+struct Facts<'a> {
+    publication: &'a str,
+    /// Matching tables that can be replicated.
+    found: Tables,
+    /// Matching tables that cannot be replicated.
+    refused: &'a [Refusal],
+    state: State,
+    /// Published tables without a key. The server refuses updates of them.
+    broken: Vec<TableName>,
+    /// Unpublished tables that lack a key, or whose partitions do. Each value lists the relations without a key. If
+    /// driftless published such a table, the server would refuse updates of these relations.
+    keyless: BTreeMap<TableName, Vec<TableName>>,
+    /// Unpublished tables that the role may not add to the publication.
+    foreign: BTreeSet<TableName>,
+    /// Whether the configuration lets driftless alter the publication.
+    manage: bool,
+}
+
+/// Returns the state of each of `tables`, by name.
+pub(super) fn states(tables: &[Shape]) -> Tables {
+    let known =
+        |shape: &Shape| TableState { oid: shape.oid, definition: fingerprint::of(shape), published: String::new() };
+    tables.iter().map(|shape| (TableName::new(&shape.schema, &shape.name), known(shape))).collect()
+}
+
+/// Reads the catalog and compares it with `known`, the tables of the last pin. If `known` is `None`, sets it to the
+/// published tables.
+pub(super) async fn diff(
+    client: &Client,
+    publication: (&str, bool),
+    found: &Found,
+    known: &mut Option<Tables>,
+) -> Result<Differences> {
+    let Some(facts) = Facts::read(client, publication, found).await? else {
+        // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
+        return Ok(Differences { incomplete: states(&found.tables).into_keys().collect(), ..Differences::default() });
+    };
+    let known = known.get_or_insert_with(|| facts.published());
+    let diff = facts.compare(known);
+    for (table, now) in facts.found {
+        if let Some(before) = known.get_mut(&table).filter(|before| before.has_no_gap_until(&now)) {
+            *before = now;
+        }
+    }
+    Ok(diff)
+}
+
+/// Returns the tables that a new pin of a stream can include. Leaves out tables for which an operator must act first.
+///
+/// # Errors
+/// Refused if a published table can no longer be replicated.
+pub(super) async fn pinnable(client: &Client, publication: (&str, bool), found: &Found) -> Result<Tables> {
+    let Some(mut facts) = Facts::read(client, publication, found).await? else { return Ok(states(&found.tables)) };
+    refuse(&facts.compare(&Tables::new()).unreplicable)?;
+    let blocked = facts.blocked();
+    // If all tables are blocked, return them all: publishing them fails, and the error tells the operator what to do.
+    if blocked.len() < facts.found.len() {
+        facts.found.retain(|table, _| !blocked.contains(table));
+    }
+    Ok(facts.found)
+}
+
+/// Fails if `lost` is not empty. `lost` lists published tables that can no longer be replicated.
+///
+/// # Errors
+/// Refused, naming all tables.
+pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "cannot follow PostgreSQL: these tables can no longer be replicated: {}; fix these tables, or leave them out: \
+         add \"!schema.table\" to `tables`",
+        lost.iter().map(|refusal| format!("{}: {}", refusal.table, refusal.why)).collect::<Vec<_>>().join("; ")
+    )))
+}
+
+impl<'a> Facts<'a> {
+    async fn read(client: &Client, (name, manage): (&'a str, bool), found: &'a Found) -> Result<Option<Self>> {
+        let Some(state) = publication::inspect(client, name).await? else { return Ok(None) };
+        let (mut found, refused) = (states(&found.tables), &found.refused[..]);
+        found.iter_mut().for_each(|(name, table)| table.published = state.fingerprint(name));
+        let broken = publication::keyless_tables(client, name).await?;
+        let mut facts = Self { publication: name, found, refused, state, broken, manage, ..Self::default() };
+        for table in facts.missing() {
+            let one = BTreeSet::from([table.clone()]);
+            let keyless = publication::without_identity(client, &one).await?;
+            if !keyless.is_empty() {
+                facts.keyless.insert(table, keyless);
+            } else if !may_add(client, name, &one).await? {
+                facts.foreign.insert(table);
+            }
+        }
+        Ok(Some(facts))
+    }
+
+    fn missing(&self) -> BTreeSet<TableName> {
+        self.found.keys().filter(|table| !self.state.streams_all_changes(table)).cloned().collect()
+    }
+
+    fn published(&self) -> Tables {
+        let found = self.found.iter().filter(|(table, _)| self.state.streams_all_changes(table));
+        found.map(|(name, table)| (name.clone(), table.clone())).collect()
+    }
+
+    /// Returns the tables that can be replicated only after an operator has acted.
+    fn blocked(&self) -> BTreeSet<TableName> {
+        let mut missing = self.missing();
+        missing.retain(|table| !self.manage || self.foreign.contains(table) || self.keyless.contains_key(table));
+        missing
+    }
+
+    fn compare(&self, known: &Tables) -> Differences {
+        let (missing, blocked) = (self.missing(), self.blocked());
+        let mut why: Vec<String> = self.refused.iter().map(|r| format!("{}: {}", r.table, r.why)).collect();
+        if !self.keyless.is_empty() {
+            let keyless = self.keyless.values().flatten();
+            let full = keyless.clone().map(|table| format!("alter table {table} replica identity full"));
+            why.push(format!(
+                "{}: not published, because the server would refuse updates of a published table without a key; give \
+                 each a primary key that is not deferrable, or run: {}",
+                list(keyless),
+                full.collect::<Vec<_>>().join("; ")
+            ));
+        }
+        let mut by_hand = blocked.iter().filter(|table| !self.keyless.contains_key(table)).peekable();
+        if by_hand.peek().is_some() {
+            let reason = if self.manage {
+                "only the owner of the tables and the publication may add them"
+            } else {
+                "manage.publication is off"
+            };
+            let (tables, publication) = (list(by_hand), quoted(self.publication));
+            why.push(format!(
+                "{tables}: not in the publication, and {reason}; run: alter publication {publication} add table \
+                 {tables}"
+            ));
+        }
+        if !self.broken.is_empty() {
+            let statement = publication::removal_statement(self.publication, &self.broken);
+            why.push(format!("the source refuses updates of published tables without a key; run: {statement}"));
+        }
+        let published = |refusal: &&Refusal| self.state.tables.keys().any(|table| table.text() == refusal.table);
+        let (mut incomplete, mut renamed, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        for (table, now) in &self.found {
+            let same_oid = known.iter().find(|(_, known)| known.oid == now.oid);
+            if let (None, Some((before, _))) = (known.get(table), same_oid) {
+                renamed.push((before.clone(), table.clone()));
+                continue;
+            }
+            match (missing.contains(table), known.get(table)) {
+                (false, Some(known)) if known.has_no_gap_until(now) => {}
+                (true, None) if blocked.contains(table) => {}
+                (true, None) => added.push(table.clone()),
+                // The table was published by hand and never copied, or was altered, or is no longer published.
+                (false, _) | (true, Some(_)) => incomplete.push(table.clone()),
+            }
+        }
+        Differences {
+            incomplete,
+            renamed,
+            attached: Vec::new(),
+            added,
+            blocked: self.refused.len() + blocked.len(),
+            why: why.join("; "),
+            unreplicable: self.refused.iter().filter(published).cloned().collect(),
+        }
+    }
+}
+
+impl Differences {
+    /// Returns the reason why the stream must end and start again from a new pin; `None` if it can continue.
+    pub(super) fn gap(&self) -> Option<String> {
+        if !self.renamed.is_empty() {
+            let renamed: Vec<_> = self.renamed.iter().map(|(before, now)| format!("{before} is now {now}")).collect();
+            return Some(format!(
+                "cannot follow PostgreSQL: tables were renamed at the source: {}; driftless copies them again under \
+                 the new names. The old tables stay at the destination: drop those that the source no longer has",
+                renamed.join(", ")
+            ));
+        }
+        let what = match (&self.incomplete[..], &self.attached[..], &self.added[..]) {
+            ([], [], []) => return None,
+            ([], [], added) => format!(
+                "new tables of the source match `tables`: {}; driftless publishes them, and a resync copies them",
+                list(added.iter())
+            ),
+            ([], attached, _) => format!(
+                "partitions that already held rows were attached to {}; driftless resyncs the copy automatically",
+                list(attached.iter())
+            ),
+            (incomplete, ..) => format!(
+                "the stream lacks row changes of {}, because the table or the publication was altered; driftless \
+                 resyncs the copy automatically",
+                list(incomplete.iter())
+            ),
+        };
+        Some(format!("cannot follow PostgreSQL: {what}"))
+    }
+
+    /// Postpones the copy of new tables: only reports them, and lets the stream continue. Copying them needs a new pin.
+    /// That pin would wait for all open transactions, and replication of all tables would pause meanwhile.
+    pub(super) fn postpone(&mut self) {
+        let added = std::mem::take(&mut self.added);
+        self.blocked += added.len();
+        let sep = if self.why.is_empty() { "" } else { "; " };
+        self.why += &format!(
+            "{sep}{}: not copied yet; driftless copies new tables when the source's currently open transactions have \
+             ended (pg_stat_activity and pg_prepared_xacts show them)",
+            list(added.iter())
+        );
+    }
+}
+
+fn list<'a>(tables: impl Iterator<Item = &'a TableName>) -> String {
+    tables.map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Whether the role may add `tables` to the publication. It needs the owner's rights to the publication and each table.
+async fn may_add(client: &Client, publication: &str, tables: &BTreeSet<TableName>) -> Result<bool> {
+    let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
+    let sql = "select coalesce((select pg_catalog.pg_has_role(pubowner, 'USAGE') from pg_catalog.pg_publication \
+             where pubname = $1), false) \
+           and coalesce(pg_catalog.bool_and(pg_catalog.pg_has_role(c.relowner, 'USAGE')), true) \
+         from unnest($2::text[], $3::text[]) w(s, t) join pg_catalog.pg_namespace n on n.nspname = w.s \
+           join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t";
+    let may = client.query_one_scalar(sql, &[&publication, &schemas, &names]).await;
+    may.map_err(|error| translate(&error, "look up the owners of the tables and the publication"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tables(names: &[&str]) -> Tables {
+        // The oid of `a` is 7.
+        let known = |name: &str| TableState { oid: u32::from(name.as_bytes()[0]) - 90, ..TableState::default() };
+        names.iter().map(|name| (TableName::new("public", *name), known(name))).collect()
+    }
+
+    fn listed(names: &[&str]) -> Vec<TableName> {
+        tables(names).into_keys().collect()
+    }
+
+    fn published(names: &[&str]) -> State {
+        State { complete: true, tables: listed(names).into_iter().map(|t| (t, false)).collect(), ..State::default() }
+    }
+
+    fn facts<'a>(found: &[&str], in_publication: &[&str]) -> Facts<'a> {
+        Facts {
+            publication: "p",
+            found: tables(found),
+            state: published(in_publication),
+            manage: true,
+            ..Facts::default()
+        }
+    }
+
+    #[test]
+    fn renamed_table_is_found_under_its_new_name() {
+        let known = |oid| TableState { oid, ..TableState::default() };
+        let found = [(TableName::new("public", "a"), known(9)), (TableName::new("public", "old"), known(7))];
+        let diff = Facts { found: found.into(), ..facts(&[], &["old"]) }.compare(&tables(&["a"]));
+        let renamed = vec![(TableName::new("public", "a"), TableName::new("public", "old"))];
+        assert_eq!((&diff.incomplete, &diff.renamed), (&listed(&["a"]), &renamed));
+        assert!(diff.gap().unwrap().contains("\"public\".\"a\" is now \"public\".\"old\""));
+    }
+
+    #[test]
+    fn new_table_is_added_although_others_need_an_operator() {
+        let refusal = [Refusal { table: "public.c".into(), why: "it has no key".into() }];
+        let known = tables(&["a"]);
+        let added = |names: &[&str]| Differences { added: listed(names), ..Differences::default() };
+        let incomplete = |names: &[&str]| Differences { incomplete: listed(names), ..Differences::default() };
+        assert_eq!(facts(&["a"], &["a"]).compare(&known), Differences::default());
+        assert_eq!(facts(&["a", "b"], &["a"]).compare(&known), added(&["b"]));
+        assert_eq!(
+            facts(&["a", "b"], &["a", "b"]).compare(&known),
+            incomplete(&["b"]),
+            "added to the publication, but never copied"
+        );
+        assert_eq!(facts(&["a"], &[]).compare(&known), incomplete(&["a"]), "dropped and created again");
+        let now = |now| Facts { found: [(TableName::new("public", "a"), now)].into(), ..facts(&[], &["a"]) };
+        let anew = now(TableState { oid: 8, ..TableState::default() });
+        assert_eq!(anew.compare(&known), incomplete(&["a"]), "created again, and added to the publication by hand");
+        let entry = |entry: &str| TableState { oid: 7, published: entry.into(), ..TableState::default() };
+        let before = Tables::from([(TableName::new("public", "a"), entry("1"))]);
+        assert_eq!(now(entry("1")).compare(&before), Differences::default());
+        assert_eq!(
+            now(entry("2")).compare(&before),
+            incomplete(&["a"]),
+            "removed from the publication and added again"
+        );
+        let partly = Facts { state: State { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
+        assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
+        let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
+        assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), 1), "an operator must add the table");
+        assert_eq!(facts(&[], &["a"]).compare(&known), Differences::default(), "a dropped table needs no action");
+        let b = TableName::new("public", "b");
+        let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
+        for (what, facts, new, says) in [
+            (
+                "a table without a key",
+                Facts { refused: &refusal, ..facts(&["a", "b"], &["a"]) },
+                &["b"][..],
+                "public.c: it has no key",
+            ),
+            (
+                "the operator manages the publication",
+                Facts { manage: false, ..facts(&["a", "b"], &["a"]) },
+                &[],
+                "alter publication \"p\" add table \"public\".\"b\"",
+            ),
+            (
+                "the table has another owner",
+                Facts { foreign: BTreeSet::from([b]), ..facts(&["a", "b", "d"], &["a"]) },
+                &["d"],
+                "and the publication may add them; run: alter publication \"p\" add table \"public\".\"b\"",
+            ),
+            (
+                "a partition without a key",
+                Facts { keyless: stray, ..facts(&["a", "b", "d"], &["a"]) },
+                &["d"],
+                "\"public\".\"b1\" replica identity full",
+            ),
+        ] {
+            let diff = facts.compare(&known);
+            assert_eq!(diff.added, added(new).added, "{what}");
+            assert!(diff.blocked == 1 && diff.why.ends_with(says) && diff.unreplicable.is_empty(), "{what}: {diff:?}");
+        }
+        let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.compare(&known);
+        assert_eq!(
+            refuse(&lost.unreplicable).unwrap_err().fault(),
+            driftless_core::error::Fault::Refused,
+            "a replicated table that has lost its key must be refused"
+        );
+    }
+}

@@ -1,0 +1,285 @@
+//! Encodes columns of rows as array parameters in PostgreSQL's binary form, and rows as COPY data.
+//!
+//! An array is: dimensions (i32), whether it has nulls (i32), the elements' type (u32), number of elements (i32), lower
+//! bound (i32), then each element as a length (i32, -1 for NULL) and its bytes (`array_send` in PostgreSQL's
+//! `arrayfuncs.c`). PostgreSQL's reference page about COPY describes its text and binary form.
+//!
+//! Invariant: nothing is allocated per row. A buffer returns to its [`BufferPool`] when the driver has copied its
+//! bytes.
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::{BufMut, BytesMut};
+use driftless_core::error::{Error, Result};
+use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
+
+use super::sql::Form;
+use crate::rowcodec::Value;
+
+/// Bytes of an array before its first element.
+const HEADER: usize = 20;
+/// OID of type `text`, for the elements of text arrays.
+pub const TEXT_OID: u32 = 25;
+const LEFT_OUT: &str = "cannot write a row: the stream left out a value";
+const MIXED_FORMS: &str = "cannot write rows: a column is text in one row and binary in another";
+
+/// Keeps buffers for reuse.
+#[derive(Clone, Default)]
+pub struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl BufferPool {
+    /// LIMIT: number of buffers that are kept for reuse, enough for the columns of a wide table. Others are freed.
+    const KEPT: usize = 64;
+    /// LIMIT: size of the largest buffer that is kept for reuse, in bytes. A large value can make a buffer larger.
+    const LARGEST: usize = 4 << 20;
+
+    fn take(&self) -> Vec<u8> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default()
+    }
+
+    fn give(&self, mut buffer: Vec<u8>) {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.len() < Self::KEPT && buffer.capacity() <= Self::LARGEST {
+            buffer.clear();
+            kept.push(buffer);
+        }
+    }
+}
+
+/// The values of one column in several rows, encoded as an array.
+pub struct Array {
+    bytes: Vec<u8>,
+    rows: u32,
+    nulls: bool,
+    form: Option<Form>,
+    buffers: BufferPool,
+}
+
+impl Array {
+    /// Creates an empty array, in a buffer from `buffers`.
+    pub fn new(buffers: &BufferPool) -> Self {
+        let mut bytes = buffers.take();
+        bytes.resize(HEADER, 0);
+        Self { bytes, rows: 0, nulls: false, form: None, buffers: buffers.clone() }
+    }
+
+    /// Appends the value of the next row.
+    ///
+    /// # Errors
+    /// Corrupt for a value that the stream left out, and if text values and binary values are mixed.
+    pub fn push(&mut self, value: Value<'_>) -> Result<()> {
+        self.rows += 1;
+        let (form, bytes) = match value {
+            Value::Binary(bytes) => (Form::Binary, bytes),
+            Value::Text(bytes) => (Form::Text, bytes),
+            Value::Null => {
+                self.nulls = true;
+                self.bytes.put_i32(-1);
+                return Ok(());
+            }
+            Value::Unchanged => return Err(Error::corrupt(LEFT_OUT)),
+        };
+        if *self.form.get_or_insert(form) != form {
+            return Err(Error::corrupt(MIXED_FORMS));
+        }
+        put_bytes(&mut self.bytes, bytes)
+    }
+
+    /// Returns the form of the values, or `unknown` if all are NULL.
+    pub fn form(&self, unknown: Form) -> Form {
+        self.form.unwrap_or(unknown)
+    }
+
+    /// Returns the array as a parameter. The elements have the type with OID `element` if the values are binary, and
+    /// otherwise the type `text`. If all values are NULL, `unknown` says whether they count as binary or as text.
+    pub fn finish(mut self, element: u32, unknown: Form) -> Parameter {
+        if self.rows == 0 {
+            // An array without elements has no dimensions.
+            self.bytes.truncate(HEADER - 8);
+            self.bytes[8..].copy_from_slice(&element.to_be_bytes());
+        } else {
+            let element = if self.form(unknown) == Form::Binary { element } else { TEXT_OID };
+            let mut header = &mut self.bytes[..HEADER];
+            header.put_i32(1);
+            header.put_i32(i32::from(self.nulls));
+            header.put_u32(element);
+            header.put_u32(self.rows);
+            header.put_i32(1);
+        }
+        Parameter { bytes: self.bytes, buffers: self.buffers }
+    }
+}
+
+fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
+    out.put_i32(i32::try_from(bytes.len()).map_err(|_| Error::corrupt("cannot send a value: it is over 2 GiB"))?);
+    out.put_slice(bytes);
+    Ok(())
+}
+
+/// A statement parameter, already encoded in binary form. The driver does not check the parameter's type.
+pub struct Parameter {
+    bytes: Vec<u8>,
+    buffers: BufferPool,
+}
+
+impl Parameter {
+    /// Creates a parameter from its encoded bytes.
+    pub fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
+        let mut taken = buffers.take();
+        taken.extend_from_slice(bytes);
+        Self { bytes: taken, buffers: buffers.clone() }
+    }
+
+    /// Creates a parameter that is an array of texts.
+    pub fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, buffers: &BufferPool) -> Result<Self> {
+        let mut array = Array::new(buffers);
+        texts.into_iter().try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
+        Ok(array.finish(TEXT_OID, Form::Text))
+    }
+}
+
+impl Drop for Parameter {
+    fn drop(&mut self) {
+        self.buffers.give(std::mem::take(&mut self.bytes));
+    }
+}
+
+impl fmt::Debug for Parameter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The driver prints parameters into its debug log, and they are user data.
+        write!(f, "Parameter({} bytes)", self.bytes.len())
+    }
+}
+
+impl ToSql for Parameter {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn StdError + Sync + Send>> {
+        out.extend_from_slice(&self.bytes);
+        Ok(IsNull::No)
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    fn encode_format(&self, _: &Type) -> Format {
+        Format::Binary
+    }
+
+    tokio_postgres::types::to_sql_checked!();
+}
+
+/// A value in the server's answer, as raw bytes.
+pub struct RawValue<'a>(pub &'a [u8]);
+
+impl<'a> FromSql<'a> for RawValue<'a> {
+    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn StdError + Sync + Send>> {
+        Ok(Self(raw))
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+}
+
+/// Writes the beginning of COPY data to `out`.
+pub fn copy_header(out: &mut BytesMut, form: Form) {
+    if form == Form::Binary {
+        out.put_slice(b"PGCOPY\n\xff\r\n\0");
+        out.put_u64(0);
+    }
+}
+
+/// Writes the end of COPY data to `out`.
+pub fn copy_trailer(out: &mut BytesMut, form: Form) {
+    if form == Form::Binary {
+        out.put_i16(-1);
+    }
+}
+
+/// Writes the beginning of a row of COPY data to `out`.
+pub fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
+    if form == Form::Binary {
+        let too_many = |_| Error::corrupt("cannot write a row: it has more than 32 767 columns");
+        out.put_i16(i16::try_from(columns).map_err(too_many)?);
+    }
+    Ok(())
+}
+
+/// Appends a value to a row of COPY data. `form` is the format of the whole COPY (text or binary), and `own` is the
+/// format of this column's values. A binary COPY can carry a text value only for a column of type `text`. Set `last`
+/// for the last value of the row.
+///
+/// # Errors
+/// Corrupt for a value that the stream left out, and for a value that is not in the form `own`.
+pub fn copy_value(out: &mut BytesMut, form: Form, own: Option<Form>, value: Value<'_>, last: bool) -> Result<()> {
+    match (form, own, value) {
+        (Form::Binary, _, Value::Null) => out.put_i32(-1),
+        (Form::Text, _, Value::Null) => out.put_slice(b"\\N"),
+        (Form::Binary, Some(Form::Binary), Value::Binary(bytes)) => put_bytes(out, bytes)?,
+        (Form::Binary, Some(Form::Text), Value::Text(bytes)) => put_bytes(out, bytes)?,
+        (Form::Text, Some(Form::Text), Value::Text(bytes)) => escape(out, bytes),
+        (_, _, Value::Unchanged) => return Err(Error::corrupt(LEFT_OUT)),
+        _ => return Err(Error::corrupt(MIXED_FORMS)),
+    }
+    if form == Form::Text {
+        out.put_u8(if last { b'\n' } else { b'\t' });
+    }
+    Ok(())
+}
+
+fn escape(out: &mut BytesMut, bytes: &[u8]) {
+    let mut rest = bytes;
+    while let Some(position) = rest.iter().position(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t')) {
+        let (plain, special) = rest.split_at(position);
+        out.put_slice(plain);
+        out.put_u8(b'\\');
+        out.put_u8(match special.first() {
+            Some(b'\n') => b'n',
+            Some(b'\r') => b'r',
+            Some(b'\t') => b't',
+            _ => b'\\',
+        });
+        rest = special.get(1..).unwrap_or_default();
+    }
+    out.put_slice(rest);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn array_has_the_servers_binary_layout() {
+        let buffers = BufferPool::default();
+        let mut array = Array::new(&buffers);
+        array.push(Value::Binary(&7i32.to_be_bytes())).unwrap();
+        array.push(Value::Null).unwrap();
+        let mut out = BytesMut::new();
+        array.finish(23, Form::Text).to_sql(&Type::INT4_ARRAY, &mut out).unwrap();
+        let mut wanted = vec![];
+        for number in [1, 1, 23, 2, 1, 4, 7, -1] {
+            wanted.put_i32(number);
+        }
+        assert_eq!(&out[..], &wanted[..]);
+        assert_eq!(Array::new(&buffers).bytes.len(), HEADER, "a reused buffer is empty");
+    }
+
+    #[test]
+    fn mixed_formats_and_unchanged_values_are_corrupt() {
+        let mut array = Array::new(&BufferPool::default());
+        array.push(Value::Text(b"7")).unwrap();
+        assert!(array.push(Value::Binary(b"7")).is_err());
+        assert!(array.push(Value::Unchanged).is_err());
+        assert!(copy_value(&mut BytesMut::new(), Form::Binary, Some(Form::Binary), Value::Text(b"7"), false).is_err());
+    }
+
+    #[test]
+    fn copy_text_escapes_field_and_row_separators() {
+        let mut out = BytesMut::new();
+        copy_value(&mut out, Form::Text, Some(Form::Text), Value::Text(b"a\tb\\N\r\n"), false).unwrap();
+        copy_value(&mut out, Form::Text, Some(Form::Text), Value::Null, true).unwrap();
+        assert_eq!(&out[..], b"a\\tb\\\\N\\r\\n\t\\N\n");
+    }
+}

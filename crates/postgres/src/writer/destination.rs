@@ -1,0 +1,81 @@
+//! The destination database, shared by the sink and its writers.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use driftless_core::error::Result;
+use driftless_core::model::Layout;
+use driftless_core::store::Store;
+
+use crate::shape::Shape;
+use crate::{Endpoint, Options};
+
+/// A destination database, and what this process knows of its tables.
+pub struct Destination {
+    /// How to reach the destination's server.
+    pub endpoint: Endpoint,
+    /// Whether the database holds Teleport's table `kv`, or copies of the source's own tables.
+    pub layout: Layout,
+    /// Whether the database receives Teleport's audit events.
+    pub is_audit: bool,
+    /// Whether other streams write to the same tables, each with its share of the keys: see [`Options::has_siblings`].
+    pub has_siblings: bool,
+    /// Memory budget of the pipeline, in bytes.
+    pub memory: usize,
+    generation: AtomicU64,
+    /// For each table, the latest definition from the source that is known to fit the destination's table.
+    fitted: Mutex<HashMap<String, Arc<Shape>>>,
+    /// The source's current rows, if the pipeline can read them.
+    source: Mutex<Option<Arc<dyn Store>>>,
+}
+
+impl Destination {
+    /// Creates the destination from its options. Does not connect.
+    ///
+    /// # Errors
+    /// Config for a connection string that cannot be read.
+    pub fn new(options: &Options) -> Result<Self> {
+        let Options { layout, is_audit, has_siblings, memory, .. } = *options;
+        let endpoint = Endpoint::new(options)?;
+        let (generation, fitted, source) = Default::default();
+        Ok(Self { endpoint, layout, is_audit, has_siblings, memory, generation, fitted, source })
+    }
+
+    /// Keeps the store in which writers look up the source's current rows: see [`driftless_core::sink::Sink::attach_source`].
+    pub fn attach_source(&self, source: &Arc<dyn Store>) {
+        *self.source.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(source));
+    }
+
+    /// Returns the store with the source's current rows, if the pipeline can read them. Always `None` in Teleport's
+    /// layout, whose items may come from any backend.
+    pub fn source(&self) -> Option<Arc<dyn Store>> {
+        let source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
+        source.clone().filter(|_| self.layout == Layout::Raw)
+    }
+
+    /// Records that the destination's table has all columns of `shape`, the source's table.
+    pub fn record_fit(&self, shape: &Arc<Shape>) {
+        let mut fitted = self.fitted.lock().unwrap_or_else(PoisonError::into_inner);
+        fitted.insert(shape.full_name(), Arc::clone(shape));
+    }
+
+    /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
+    pub fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
+        self.fitted.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
+    }
+
+    /// Returns a counter that rises when driftless creates tables or builds their keys. When it rises, writers look up
+    /// the tables again.
+    pub fn generation(&self) -> u64 {
+        // ORDERING: Acquire pairs with the Release below: a writer that sees the new number asks the server after the
+        // change.
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Tells writers to look up the tables again, because driftless has created some or built their keys.
+    pub fn tables_changed(&self) {
+        // ORDERING: Release, so that the tables exist before any writer sees the new number.
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+}

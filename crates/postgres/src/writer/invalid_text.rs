@@ -1,0 +1,43 @@
+//! Finds the row of a commit whose text is not valid UTF-8.
+//!
+//! The error of the destination's server does not name the row, so driftless searches the commit itself.
+
+use driftless_core::model::{Changes, shown};
+
+use crate::ddl;
+use crate::rowcodec::{Columns, Value};
+use crate::shape::{Column, Shape, Shapes};
+
+/// The OIDs of `json` and `xml`, whose binary form is their text.
+const TEXTS: [u32; 2] = [114, 142];
+
+/// Describes the first value of a commit that is not valid UTF-8, and how to find its row at the source. Does not show
+/// the value.
+pub fn describe_invalid_text(changes: &Changes) -> Option<String> {
+    let shapes = Shapes::default();
+    changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
+        let shape = shapes.get(row.table).ok()?;
+        let column = &shape.columns[invalid_column(&shape, row.body)?];
+        let keys: Vec<String> = shape.key.iter().map(|&index| ddl::quote(&shape.columns[index].name)).collect();
+        Some(format!(
+            "column {:?} of row {} holds bytes that are not valid UTF-8; find the row with this query at the source: \
+             select {} from {} where {}::text ~ '[\\x80-\\xff]'",
+            column.name,
+            shown(&row.table.name, row.key),
+            keys.join(", "),
+            ddl::qualified(&shape.schema, &shape.name),
+            ddl::quote(&column.name)
+        ))
+    })
+}
+
+/// Returns the index of the first column whose text is not valid UTF-8.
+fn invalid_column(shape: &Shape, body: &[u8]) -> Option<usize> {
+    let is_text = |column: &Column| column.category == 'S' || TEXTS.contains(&column.base_oid);
+    let is_invalid = |(column, value): (&Column, _)| match value {
+        Ok(Value::Text(bytes)) => std::str::from_utf8(bytes).is_err(),
+        Ok(Value::Binary(bytes)) => is_text(column) && std::str::from_utf8(bytes).is_err(),
+        Ok(Value::Null | Value::Unchanged) | Err(_) => false,
+    };
+    shape.columns.iter().zip(Columns::of(body).ok()?).position(is_invalid)
+}

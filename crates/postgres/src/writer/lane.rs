@@ -1,0 +1,469 @@
+//! The commit protocol of one lane: which commit lands, and what a failure means.
+//!
+//! Invariants: a commit is one transaction. The transaction first raises the lane's commit number from `n - 1` to `n`,
+//! if the epoch is unchanged. So a commit that is sent twice changes the data only once. After a lost connection, the
+//! lane ends its old session and reads its record again before it sends anything. Staged changes exist only in the open
+//! transaction.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::ledger::CommitState;
+use driftless_core::model::{Changes, Claim, Commit, LaneRecord, Layout, PartitionId, StreamMark, WalkId};
+
+use super::apply::Way;
+use super::arrays::{BufferPool, Parameter};
+use super::bindings::Bindings;
+use super::destination::Destination;
+use super::feed::Sender;
+use super::locks::LockWait;
+use super::pipeline::{Failure, Pipeline, Sent, Step};
+use super::session::{Session, unsigned};
+use super::sort::Sorted;
+use super::target::refuse_unlogged;
+use super::{fence, sql, types};
+use crate::conn::translate;
+
+/// Whether a partition of a checkpoint is the mark `Settled`, which means that the copy has become consistent.
+const IS_SETTLED: fn(&PartitionId) -> bool = |p| matches!(StreamMark::of(p), Some(StreamMark::Settled(_)));
+/// Whether a partition of a checkpoint belongs to `clone`, which copies once and follows no changes.
+const IS_CLONE: fn(&PartitionId) -> bool = |p| matches!(WalkId::of(p), Some(WalkId::Clone(_)));
+
+/// Whether a transaction is open with staged changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Staged {
+    Nothing,
+    Open,
+    /// The connection was lost, or it is unknown whether the commit landed.
+    Lost,
+}
+
+/// One lane of a stream, under the epoch of one claim.
+pub struct Lane {
+    /// The destination.
+    pub destination: Arc<Destination>,
+    /// Name of the stream.
+    pub stream: String,
+    lane: i32,
+    epoch: i64,
+    /// Whether the destination's tables may hold rows that the stream did not write.
+    foreign: bool,
+    session: Option<Session>,
+    bindings: Bindings,
+    generation: u64,
+    buffers: BufferPool,
+    number: u64,
+    /// The highest commit number that the engine has passed to this lane.
+    highest: u64,
+    /// Whether the copy has become consistent since the last pin. Until then, an existing row that conflicts with an
+    /// incoming row may be outdated, and the writer may remove it.
+    settled: bool,
+    /// Whether `clone` makes this copy, without following changes.
+    cloned: bool,
+    staged: Staged,
+}
+
+impl Lane {
+    /// Creates the lane that `session` has claimed, in the state that `record` describes.
+    pub fn new(
+        destination: &Arc<Destination>,
+        claim: &Claim,
+        foreign: bool,
+        session: Session,
+        record: &LaneRecord,
+    ) -> Self {
+        Self {
+            destination: Arc::clone(destination),
+            stream: claim.stream.as_str().to_owned(),
+            lane: i32::from(claim.lane),
+            epoch: record.epoch.cast_signed(),
+            foreign,
+            session: Some(session),
+            bindings: Bindings::default(),
+            generation: destination.generation(),
+            buffers: BufferPool::default(),
+            number: record.number,
+            highest: record.number,
+            settled: record.checkpoint.iter().any(|(partition, _)| IS_SETTLED(partition)),
+            cloned: record.checkpoint.iter().any(|(partition, _)| IS_CLONE(partition)),
+            staged: Staged::Nothing,
+        }
+    }
+
+    /// Commits changes together with their checkpoint: see [`driftless_core::sink::Writer::commit`].
+    pub async fn commit(&mut self, commit: &Commit) -> Result<()> {
+        self.record_commit(commit);
+        self.ready().await?;
+        // Compare the commit numbers first. If the commit has already landed, it does not matter that the staged
+        // changes are lost.
+        match self.commit_state(commit.number) {
+            Ok(CommitState::Landed) => {
+                self.staged = Staged::Nothing;
+                return Ok(());
+            }
+            _ if self.staged == Staged::Lost => return Err(self.stage_lost()),
+            other => drop(other?),
+        }
+        match self.staged {
+            Staged::Open => self.finish(commit).await,
+            _ => self.commit_whole(commit).await,
+        }
+    }
+
+    /// Updates `highest`, `settled` and `cloned` from a commit that the lane is about to write.
+    fn record_commit(&mut self, commit: &Commit) {
+        self.highest = self.highest.max(commit.number);
+        // `upto` sets marks, and `forget` removes them. After a new pin, the copy does not count as consistent until a
+        // commit marks it again.
+        let marked = |was: bool, is: fn(&PartitionId) -> bool| {
+            was && !commit.forget.iter().any(is) || commit.upto.iter().any(|(partition, _)| is(partition))
+        };
+        self.settled = marked(self.settled, IS_SETTLED);
+        self.cloned = marked(self.cloned, IS_CLONE);
+    }
+
+    fn commit_state(&self, number: u64) -> Result<CommitState> {
+        let state = CommitState::of(self.number, number, self.highest);
+        let attempt = || format!("apply commit {number} on lane {} of stream {}", self.lane, self.stream);
+        state.map_err(|error| error.during(attempt()))
+    }
+
+    /// Adds changes to the open transaction: see [`driftless_core::sink::Writer::stage`].
+    pub async fn stage(&mut self, changes: &Changes) -> Result<()> {
+        self.ready().await?;
+        if self.staged == Staged::Lost {
+            return Err(self.stage_lost());
+        }
+        if self.staged == Staged::Nothing {
+            self.open_stage().await?;
+        }
+        self.apply_staged(changes).await
+    }
+
+    /// Reconnects if the session is gone. Clears the cached table definitions if driftless has changed tables.
+    async fn ready(&mut self) -> Result<()> {
+        if self.session.as_ref().is_none_or(|session| session.client.is_closed()) {
+            if self.staged == Staged::Open {
+                self.staged = Staged::Lost;
+            }
+            self.session = None;
+            let session = Session::open(&self.destination).await?;
+            // A crash of the server empties unlogged tables.
+            refuse_unlogged(&session, &self.destination).await?;
+            self.number = fence::rejoin(&session.client, &self.stream, self.lane, self.epoch, self.number).await?;
+            self.bindings = Bindings::default();
+            self.session = Some(session);
+        }
+        let generation = self.destination.generation();
+        if self.generation != generation {
+            self.generation = generation;
+            self.bindings = Bindings::default();
+            if let Some(session) = &mut self.session {
+                session.forget_statements();
+            }
+        }
+        Ok(())
+    }
+
+    fn stage_lost(&mut self) -> Error {
+        self.staged = Staged::Nothing;
+        let attempt = format!("write to lane {} of stream {}", self.lane, self.stream);
+        Error::new(Fault::StageLost, "the open transaction was lost with its connection").during(attempt)
+    }
+
+    async fn commit_whole(&mut self, commit: &Commit) -> Result<()> {
+        let mut way = Way::Direct;
+        loop {
+            let next = match self.attempt(&commit.changes, Some(commit), way).await {
+                Ok(()) => {
+                    self.number = commit.number;
+                    return Ok(());
+                }
+                Err(failure) => self.another_way(&commit.changes, way, failure).await,
+            };
+            if matches!(next, Err(Failure::Lost(_))) {
+                self.session = None;
+            } else {
+                self.command("rollback").await?;
+            }
+            match next {
+                Ok(next) => way = next,
+                Err(Failure::Stale) => return self.check_refused_commit(commit.number).await,
+                Err(failure) => return Err(failure.into_error()),
+            }
+            self.ready().await?;
+        }
+    }
+
+    async fn open_stage(&mut self) -> Result<()> {
+        let parameters = self.identity();
+        let mut sender = self.sender()?;
+        sender.control("begin").await;
+        let opened = match sender.execute(sql::OWNED, parameters, Step::Advance).await {
+            Ok(()) => sender.pipeline.drain().await,
+            Err(failure) => Err(failure),
+        };
+        match opened {
+            Ok(()) => self.staged = Staged::Open,
+            Err(Failure::Stale) => return Err(fence::fenced(&self.stream, self.lane)),
+            Err(failure) => {
+                self.session = None;
+                return Err(failure.into_error());
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies changes in the open transaction.
+    async fn apply_staged(&mut self, changes: &Changes) -> Result<()> {
+        let (mut way, mut wait) = (Way::Direct, LockWait::begin());
+        loop {
+            let next = match self.attempt(changes, None, way).await {
+                Ok(()) => return Ok(()),
+                // Retry: an error would lose the staged changes, and the source would have to send them all again.
+                Err(Failure::Locked(error, _)) => {
+                    wait.pause(&error).await;
+                    Ok(way)
+                }
+                Err(failure) => self.another_way(changes, way, failure).await,
+            };
+            let failure = match next {
+                Ok(next) => {
+                    way = next;
+                    if let Err(error) = self.command("rollback to driftless").await {
+                        self.session = None;
+                        tracing::debug!(%error, "the open transaction is lost");
+                        return Err(self.stage_lost());
+                    }
+                    continue;
+                }
+                Err(failure) => failure.into_error(),
+            };
+            // After any other error the transaction is useless.
+            self.session = None;
+            self.staged = Staged::Nothing;
+            return Err(if failure.fault() == Fault::Transient { self.stage_lost().because(failure) } else { failure });
+        }
+    }
+
+    /// Commits the open transaction.
+    async fn finish(&mut self, commit: &Commit) -> Result<()> {
+        if !commit.changes.is_empty() {
+            self.apply_staged(&commit.changes).await?;
+        }
+        let parameters = self.advance(commit)?;
+        let mut sender = self.sender()?;
+        let ended = match sender.execute(sql::ADVANCE, parameters, Step::Advance).await {
+            Ok(()) => {
+                sender.control("commit").await;
+                sender.pipeline.drain().await
+            }
+            Err(failure) => Err(failure),
+        };
+        match ended {
+            Ok(()) => {
+                self.number = commit.number;
+                self.staged = Staged::Nothing;
+                Ok(())
+            }
+            Err(Failure::Stale) => {
+                self.staged = Staged::Nothing;
+                self.command("rollback").await?;
+                self.check_refused_commit(commit.number).await
+            }
+            Err(failure) => {
+                // Whether the commit landed is unknown until the record is read back.
+                self.session = None;
+                self.staged = Staged::Lost;
+                self.ready().await.map_err(|error| error.about(failure.into_error()))?;
+                match self.commit_state(commit.number)? {
+                    CommitState::Landed => {
+                        self.staged = Staged::Nothing;
+                        Ok(())
+                    }
+                    CommitState::Next => Err(self.stage_lost()),
+                }
+            }
+        }
+    }
+
+    /// Sends changes like [`Lane::send`], and waits for the answers.
+    async fn attempt(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<(), Failure> {
+        let sent = self.send(changes, whole, way).await?;
+        let out_of_sync = sent.out_of_sync;
+        let result = match sent.answer().await {
+            Err(failure) => Err(failure.explained(changes, &self.destination).await),
+            landed => landed,
+        };
+        if out_of_sync {
+            // The driver can no longer match its answers to requests, so the session ends, whatever the error was.
+            self.session = None;
+        }
+        result
+    }
+
+    /// Sends the statements that write `changes`, and does not wait for the answers. If `whole` is given, sends that
+    /// commit's complete transaction, from BEGIN to COMMIT. Otherwise the statements join the open transaction.
+    async fn send(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<Sent> {
+        let advance = whole.map(|commit| self.advance(commit)).transpose()?;
+        let to = Arc::clone(&self.destination);
+        let mut sender = self.sender()?;
+        let widened = sender.bindings.widened;
+        if whole.is_none() {
+            sender.control("savepoint driftless").await;
+        }
+        let mut sorted = Box::pin(Sorted::new(changes, sender.session, &to, sender.bindings)).await?;
+        if whole.is_some() {
+            sender.control("begin").await;
+        } else if sender.bindings.widened != widened {
+            // A column was just added. Move the savepoint, so that the column stays if these rows are rolled back and
+            // retried.
+            sender.control("release driftless; savepoint driftless").await;
+        }
+        let mut applied = match advance {
+            Some(parameters) => sender.execute(sql::ADVANCE, parameters, Step::Advance).await,
+            None => Ok(()),
+        };
+        if applied.is_ok() {
+            applied = Box::pin(sender.apply(&mut sorted, way, whole.is_some_and(copies_only))).await;
+        }
+        if applied.is_ok() {
+            sender.control(if whole.is_some() { "commit" } else { "release driftless" }).await;
+        }
+        let Sender { pipeline, out_of_sync, .. } = sender;
+        Ok(Sent { pipeline, applied, out_of_sync })
+    }
+
+    /// Sends a commit while `before` earlier commits are still unanswered. Returns `None` if this commit must wait for
+    /// their answers. If an earlier commit fails, this commit changes nothing: a commit applies only if the lane's
+    /// record holds the previous commit number.
+    ///
+    /// # Errors
+    /// As [`Lane::commit`]. The transaction that was begun may still be open.
+    pub async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
+        if before == 0 {
+            self.ready().await?;
+        }
+        let follows = commit.number.checked_sub(self.number) == Some(before as u64 + 1);
+        let usable = self.session.as_ref().is_some_and(|session| !session.client.is_closed());
+        let is_current = self.generation == self.destination.generation();
+        if !(follows && usable && is_current && self.staged == Staged::Nothing) {
+            return Ok(None);
+        }
+        self.record_commit(commit);
+        self.send(&commit.changes, Some(commit), Way::Direct).await.map(Some)
+    }
+
+    /// Records that `commit`, which [`Lane::send_pipelined`] has sent, has landed.
+    pub fn landed(&mut self, commit: &Commit) {
+        self.number = commit.number;
+    }
+
+    /// Rolls back after a commit from [`Lane::send_pipelined`] has failed. At this point, all later commits have failed
+    /// too, and their answers were read. Afterwards the session has no open transaction, or is closed.
+    pub async fn clean_up(&mut self, out_of_sync: bool) {
+        if out_of_sync {
+            self.session = None;
+        }
+        if let Err(error) = self.command("rollback").await {
+            tracing::debug!(%error, "could not roll back a failed commit; closed the session");
+        }
+    }
+
+    /// Returns the way in which to write the changes again after `failure`.
+    ///
+    /// # Errors
+    /// `failure`, if no other way is left.
+    async fn another_way(&mut self, changes: &Changes, way: Way, failure: Failure) -> Result<Way, Failure> {
+        match failure {
+            Failure::Conflict(_) => self.way_after_conflict(way).ok_or(failure),
+            Failure::InvalidValue(_) => {
+                let added = types::add_missing(&self.destination, changes).await.map_err(Failure::Other)?;
+                if added { Ok(way) } else { Err(failure) }
+            }
+            failure => Err(failure),
+        }
+    }
+
+    /// Returns the way to try after `way` met a conflict with a unique constraint; `None` if no way is left.
+    fn way_after_conflict(&mut self, way: Way) -> Option<Way> {
+        let copied = self.bindings.record_collision();
+        match way {
+            Way::Direct if copied => Some(Way::Upsert),
+            Way::Direct | Way::Upsert => Some(Way::Replace),
+            // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
+            // is consistent. After that, such a conflict means that the source has dropped the constraint.
+            Way::Replace if !self.foreign && !self.settled && self.destination.layout == Layout::Raw => {
+                Some(Way::MakeRoom)
+            }
+            Way::Replace | Way::MakeRoom => None,
+        }
+    }
+
+    fn sender(&mut self) -> Result<Sender<'_>> {
+        let closed = || Error::transient("cannot write to the destination: no session is open");
+        let session = self.session.as_mut().ok_or_else(closed)?;
+        self.bindings.copied_into.clear();
+        Ok(Sender {
+            session,
+            bindings: &mut self.bindings,
+            pipeline: Pipeline::default(),
+            buffers: self.buffers.clone(),
+            source: self.destination.source(),
+            follows_changes: !self.cloned,
+            out_of_sync: false,
+        })
+    }
+
+    async fn command(&mut self, text: &str) -> Result<()> {
+        let Some(session) = &self.session else { return Ok(()) };
+        let done = session.client.batch_execute(text).await;
+        done.map_err(|error| {
+            self.session = None;
+            translate(&error, "write to the destination")
+        })
+    }
+
+    fn identity(&self) -> Vec<Parameter> {
+        let buffers = &self.buffers;
+        vec![
+            Parameter::raw(self.stream.as_bytes(), buffers),
+            Parameter::raw(&self.lane.to_be_bytes(), buffers),
+            Parameter::raw(&self.epoch.to_be_bytes(), buffers),
+        ]
+    }
+
+    fn advance(&self, commit: &Commit) -> Result<Vec<Parameter>> {
+        let buffers = &self.buffers;
+        let mut parameters = self.identity();
+        parameters.push(Parameter::raw(&commit.number.to_be_bytes(), buffers));
+        parameters.push(Parameter::texts(commit.forget.iter().map(|partition| partition.as_str()), buffers)?);
+        let positions: Vec<String> = commit.upto.iter().map(|(_, position)| position.to_string()).collect();
+        parameters.push(Parameter::texts(commit.upto.iter().map(|(partition, _)| partition.as_str()), buffers)?);
+        parameters.push(Parameter::texts(positions.iter().map(String::as_str), buffers)?);
+        Ok(parameters)
+    }
+
+    /// Finds out why the lane's record refused commit `number`. Returns no error if the commit has already landed.
+    async fn check_refused_commit(&mut self, number: u64) -> Result<()> {
+        self.ready().await?;
+        let Some(session) = &self.session else { return Err(fence::fenced(&self.stream, self.lane)) };
+        let text = "select number from driftless.lane where stream = $1 and lane = $2 and epoch = $3 and open";
+        let found = session.client.query_opt_scalar(text, &[&self.stream, &self.lane, &self.epoch]).await;
+        let found = found.map_err(|error| translate(&error, "read the lane's record"))?;
+        self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.stream, self.lane))?)?;
+        match self.commit_state(number)? {
+            CommitState::Landed => Ok(()),
+            CommitState::Next => Err(Error::bug(format!(
+                "cannot apply commit {number} on lane {} of stream {}: the destination refused the number, although \
+                 the lane's record expects it",
+                self.lane, self.stream
+            ))),
+        }
+    }
+}
+
+/// Whether a commit holds only pages of a first copy.
+fn copies_only(commit: &Commit) -> bool {
+    !commit.upto.is_empty() && commit.upto.iter().all(|(name, _)| matches!(WalkId::of(name), Some(WalkId::Snapshot(_))))
+}

@@ -1,0 +1,91 @@
+//! The writer of one lane: sends commits to the destination, and reports their results.
+//!
+//! A task owns the lane. So a commit continues even if its caller drops the future, and commits run in the order of the
+//! calls.
+//!
+//! - [`lane`] is the commit protocol. [`flights`] keeps several commits in flight, and [`fence`] ends the sessions of a
+//!   lane's previous owner.
+//! - [`apply`] turns changes into statements, and [`feed`] sends their rows. [`sql`] builds the statements' text, and
+//!   [`arrays`] their parameters.
+//! - [`session`] connects to the server, and [`target`] and [`bindings`] describe its tables. [`locks`] waits for
+//!   tables that other sessions use.
+//! - [`conflicts`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`]
+//!   adds new enum labels and attributes of composite types.
+
+pub mod apply;
+pub mod arrays;
+pub mod bindings;
+pub mod conflicts;
+pub mod destination;
+pub mod feed;
+pub mod fence;
+pub mod flights;
+mod invalid_text;
+pub mod lane;
+pub mod locks;
+pub mod pipeline;
+pub mod session;
+pub mod sort;
+pub mod sql;
+pub mod target;
+pub mod types;
+pub mod widen;
+
+use std::sync::Arc;
+
+use destination::Destination;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Changes, Commit};
+use driftless_core::sink::Writer;
+use driftless_core::source::Fut;
+use driftless_core::telemetry::waits::of_stream;
+use lane::Lane;
+use tokio::sync::{mpsc, oneshot};
+
+/// Sends a job's result to the caller, which may have stopped waiting for it.
+type Done = oneshot::Sender<Result<()>>;
+
+enum Job {
+    Commit(Arc<Commit>, Done),
+    Stage(Arc<Changes>, Done),
+}
+
+/// Writes one lane: passes each call to the task that owns the lane.
+pub struct PgWriter {
+    // Needs no bound: the caller keeps at most `Limits::in_flight` commits in progress.
+    jobs: mpsc::UnboundedSender<Job>,
+    destination: Arc<Destination>,
+}
+
+impl PgWriter {
+    /// Starts the task of a claimed lane. When the writer is dropped, the task ends, and its session with it.
+    pub fn start(lane: Lane) -> Self {
+        let (jobs, inbox) = mpsc::unbounded_channel();
+        let destination = Arc::clone(&lane.destination);
+        tokio::spawn(of_stream(lane.stream.as_str().into(), flights::work(lane, inbox)));
+        Self { jobs, destination }
+    }
+
+    fn hand_over(&self, job: impl FnOnce(Done) -> Job, what: &'static str) -> Fut<'static, ()> {
+        let (done, answer) = oneshot::channel();
+        let destination = Arc::clone(&self.destination);
+        let stopped = || Error::transient("cannot write to the destination: the writer's task has ended");
+        let sent = self.jobs.send(job(done)).map_err(|_| stopped());
+        Box::pin(async move {
+            sent?;
+            let answer = async { answer.await.unwrap_or_else(|_| Err(stopped())) };
+            locks::watched(&destination, what, answer).await
+        })
+    }
+}
+
+impl Writer for PgWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+        let what = "the destination to take a part of a large transaction";
+        self.hand_over(|done| Job::Stage(Arc::clone(changes), done), what)
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        self.hand_over(|done| Job::Commit(commit, done), "the destination to take a commit")
+    }
+}

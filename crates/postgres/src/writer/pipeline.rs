@@ -1,0 +1,196 @@
+//! Collects the unanswered statements of one transaction, and finds out what their first failure means.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault};
+use driftless_core::model::Changes;
+use tokio_postgres::error::{Severity, SqlState};
+
+use super::destination::Destination;
+use super::invalid_text::describe_invalid_text;
+use super::locks;
+use super::session::{Pending, answer};
+use super::target::Target;
+use crate::conn::{translate, translate_of_rows};
+
+/// The purpose of a statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Transaction control and settings: BEGIN, SAVEPOINT, SET and so on.
+    Control,
+    /// Raising the commit number in the lane's record.
+    Advance,
+    /// Removing all rows of a table, which needs an exclusive lock.
+    Clear,
+    /// Updating some columns of rows that must exist.
+    Patch,
+    /// Writing rows, except by `Clear` or `Patch`.
+    Data,
+}
+
+/// Why a transaction failed.
+#[derive(Debug)]
+pub enum Failure {
+    /// The lane's record does not have the expected owner and commit number.
+    Stale,
+    /// A row to patch does not exist.
+    MissingRow,
+    /// A unique or exclusion constraint refused a row. Writing the rows in another order may help.
+    Conflict(Error),
+    /// A statement could not lock a table, because another session uses it. The second field is the table, if known.
+    /// [`Failure::explained`] needs the table to name the other session in the error.
+    Locked(Error, Option<Arc<Target>>),
+    /// A value does not fit its type, perhaps because an enum has a new label at the source.
+    InvalidValue(Error),
+    /// A text value cannot be stored in the destination's character encoding.
+    Encoding(Error),
+    /// The session is unusable.
+    Lost(Error),
+    /// Any other error.
+    Other(Error),
+}
+
+impl Failure {
+    /// Translates the driver's error for a statement. `about` is the table that the statement uses, if any.
+    pub fn of(error: &tokio_postgres::Error, step: Step, about: Option<&Arc<Target>>) -> Self {
+        let attempt = match about {
+            Some(target) => format!("write to table {:?} of the destination", target.name),
+            None => "write to the destination".to_owned(),
+        };
+        let Some(db) = error.as_db_error() else { return Self::Lost(translate(error, attempt)) };
+        let translated = || translate_of_rows(error, attempt);
+        if matches!(db.parsed_severity(), Some(Severity::Fatal | Severity::Panic)) {
+            return Self::Lost(Error::transient("cannot write to the destination: the server ended the session"));
+        }
+        match (db.code(), step) {
+            (&SqlState::DIVISION_BY_ZERO, Step::Advance) => Self::Stale,
+            (&SqlState::DIVISION_BY_ZERO, Step::Patch) => Self::MissingRow,
+            (&SqlState::LOCK_NOT_AVAILABLE, Step::Clear) => Self::Locked(translated(), about.cloned()),
+            (&SqlState::UNIQUE_VIOLATION | &SqlState::EXCLUSION_VIOLATION, _) => Self::Conflict(translated()),
+            (&SqlState::INVALID_TEXT_REPRESENTATION, _) => Self::InvalidValue(translated()),
+            (&SqlState::CHARACTER_NOT_IN_REPERTOIRE | &SqlState::UNTRANSLATABLE_CHARACTER, _) => {
+                Self::Encoding(translated())
+            }
+            _ => Self::Other(translated()),
+        }
+    }
+
+    /// Adds details to the server's error: which row holds the invalid text, or which session locks the table.
+    pub async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
+        match self {
+            Self::Locked(error, Some(target)) => {
+                Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
+            }
+            Self::Encoding(error) => Self::Encoding(match describe_invalid_text(changes) {
+                Some(details) => Error::new(error.fault(), format!("{error}: {details}")),
+                None => error,
+            }),
+            failure => failure,
+        }
+    }
+
+    /// Returns the error for the engine. Call this only if no other way to write the changes is left.
+    pub fn into_error(self) -> Error {
+        match self {
+            Self::Stale => {
+                Error::bug("cannot write to the destination: the lane's record has another epoch or commit number")
+            }
+            Self::MissingRow => Error::corrupt(
+                "cannot write to the destination: a row that the source updated is missing, because another program \
+                 has written to the destination; run `driftless verify --repair`",
+            ),
+            Self::Conflict(error) => Error::new(
+                error.fault(),
+                format!(
+                    "{error}: another row of the destination has the same value; if the source does not have this \
+                     constraint, drop the constraint at the destination; otherwise stop `run`, and remove the row with \
+                     `driftless verify --repair`"
+                ),
+            ),
+            Self::Locked(error, _)
+            | Self::InvalidValue(error)
+            | Self::Encoding(error)
+            | Self::Lost(error)
+            | Self::Other(error) => error,
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error.fault() {
+            Fault::Transient if locks::is_locked(&error) => Self::Locked(error, None),
+            Fault::Transient => Self::Lost(error),
+            _ => Self::Other(error),
+        }
+    }
+}
+
+/// Statements that were sent and not yet answered, in order.
+#[derive(Default)]
+pub struct Pipeline {
+    pending: Vec<(Step, Option<Arc<Target>>, Pending)>,
+    /// The table that the next statements are about, for their errors.
+    pub about: Option<Arc<Target>>,
+}
+
+impl Pipeline {
+    /// Adds a statement that was sent. `pending` is its answer.
+    pub fn push(&mut self, step: Step, pending: Pending) {
+        self.pending.push((step, self.about.clone(), pending));
+    }
+
+    /// Whether a statement that writes rows is unanswered. A constraint may still refuse it.
+    pub fn writes_rows(&self) -> bool {
+        self.pending.iter().any(|(step, ..)| matches!(step, Step::Clear | Step::Data | Step::Patch))
+    }
+
+    /// Waits for the answers to all statements.
+    ///
+    /// # Errors
+    /// The first failure in the order of sending. Later ones only say that the transaction is aborted.
+    pub async fn drain(&mut self) -> Result<(), Failure> {
+        let mut first = Ok(());
+        for (step, about, pending) in self.pending.drain(..) {
+            if let Err(error) = answer(pending).await
+                && first.is_ok()
+            {
+                first = Err(Failure::of(&error, step, about.as_ref()));
+            }
+        }
+        first
+    }
+
+    /// Unwraps `answer`, the result of a statement that the caller has awaited outside this pipeline.
+    ///
+    /// # Errors
+    /// Fails if `answer` is an error. If an earlier statement has failed too, returns that earlier failure, because it
+    /// is the cause.
+    pub async fn check<T>(&mut self, answer: Result<T, tokio_postgres::Error>, step: Step) -> Result<T, Failure> {
+        match answer {
+            Ok(value) => Ok(value),
+            Err(error) => {
+                self.drain().await?;
+                Err(Failure::of(&error, step, self.about.as_ref()))
+            }
+        }
+    }
+}
+
+/// A transaction whose statements were sent.
+pub struct Sent {
+    /// The statements, and their answers.
+    pub pipeline: Pipeline,
+    /// `Ok` if all statements were sent, including the end of the transaction; otherwise the error that prevented it.
+    pub applied: Result<(), Failure>,
+    /// Whether the server refused to start a COPY, see [`super::feed::Sender::out_of_sync`].
+    pub out_of_sync: bool,
+}
+
+impl Sent {
+    /// Waits for the answers to all statements.
+    pub async fn answer(mut self) -> Result<(), Failure> {
+        // If a statement failed, that may have caused the error in `applied`. So the statement's error comes first.
+        self.pipeline.drain().await.and(self.applied)
+    }
+}

@@ -1,0 +1,333 @@
+//! Adds new columns of the source's tables to the destination's tables.
+//!
+//! When a column is added, PostgreSQL gives all existing rows the same value. It stores this value once, in the
+//! catalog, so the stream does not contain it. The column's default cannot stand in for this value, because the default
+//! may have changed since. The destination's existing rows get the value when driftless adds the column. Rows that
+//! arrive later without the new column get the value when they are written ([`backfills`]).
+//!
+//! Invariants: if that value cannot be known, driftless adds nothing. An operator must handle every other difference
+//! between two tables. That includes a column that may only have been renamed.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use tokio_postgres::error::SqlState;
+
+use super::destination::Destination;
+use super::locks;
+use super::session::Session;
+use super::target::{Target, TargetColumn};
+use crate::conn::translate;
+use crate::ddl;
+use crate::shape::{Column, Shape};
+
+/// The end of some errors: what an operator must do after adding a column by hand.
+const THEN: &str = "start again, and run `driftless verify --repair`";
+
+/// Adds the columns of `shape` that the destination's table lacks. Returns whether there were any.
+///
+/// # Errors
+/// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
+pub async fn widen(session: &Session, destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<bool> {
+    let additions = additions(destination, target, shape)?;
+    if additions.is_empty() {
+        return Ok(false);
+    }
+    let failed = |error| translate(&error, format!("create the types of table {:?} in the destination", target.name));
+    for statement in ddl::types(shape) {
+        session.client.batch_execute(&statement).await.map_err(failed)?;
+    }
+    for (column, older) in additions {
+        let attempt = format!("add column {:?} to table {:?} of the destination", column.name, target.name);
+        let sql = add(&target.sql, column, older);
+        if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
+            if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
+                return Err(Error::transient(format!("cannot {attempt}: another process has just added that column")));
+            }
+            if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+                return Err(Error::refused(format!(
+                    "cannot {attempt}: the table belongs to another role; run `{sql}` at the destination as the \
+                     table's owner; then the stream continues"
+                )));
+            }
+            let error = translate(&error, attempt);
+            let locked = locks::is_locked(&error);
+            return Err(if locked { locks::with_lock_holder(destination, error, &target.sql).await } else { error });
+        }
+        tracing::info!(table = %target.name, column = %column.name, "added a column of the source to the destination table");
+        if column.not_null && older.is_none() {
+            tracing::warn!(
+                table = %target.name,
+                column = %column.name,
+                "the column allows NULL in the destination, because existing rows have no value for this column yet; \
+                 run `alter column … set not null` when the destination has caught up"
+            );
+        }
+    }
+    destination.record_fit(shape);
+    Ok(true)
+}
+
+/// Returns the columns that [`widen`] adds, each with its value in existing rows. Changes nothing.
+///
+/// # Errors
+/// As [`widen`].
+pub fn additions<'s>(
+    destination: &Destination,
+    target: &Target,
+    shape: &'s Shape,
+) -> Result<Vec<(&'s Column, Option<&'s str>)>> {
+    let missing = missing(target, shape);
+    let before = destination.fitted(&target.name);
+    if let Some(table_and_reason) = renamed(target, shape, before.as_deref()) {
+        return Err(Error::config(format!("cannot write to {table_and_reason}")));
+    }
+    if target.misfits(shape, &[]).len() > missing.len() {
+        // There are other differences too. Add nothing; the caller reports all of them.
+        return Ok(Vec::new());
+    }
+    let with_older = |column: &'s Column| match older(column, shape, before.as_deref()) {
+        Some(older) if !column.type_name.is_empty() => Ok((column, older)),
+        _ => Err(Error::config(format!(
+            "cannot add column {:?} to table {:?} of the destination: the stream does not contain the source's values \
+             for older rows; add the column yourself, {THEN}",
+            column.name, target.name
+        ))),
+    };
+    missing.into_iter().map(with_older).collect()
+}
+
+/// Accepts new columns of the source that an operator has added to the destination by hand: records that `shape` fits.
+///
+/// # Errors
+/// PositionLost if older rows lack the source's values in these columns.
+pub fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
+    let Some(before) = destination.fitted(&target.name) else { return Ok(()) };
+    let mut added = shape.columns.iter().filter(|column| before.column(&column.name).is_none()).peekable();
+    if added.peek().is_none() || !added.all(|column| target.column(&column.name).is_some()) {
+        return Ok(());
+    }
+    let unfilled = unfilled(target, shape, &before);
+    if unfilled.is_empty() {
+        destination.record_fit(shape);
+        return Ok(());
+    }
+    Err(Error::position_lost(format!(
+        "cannot write to table {:?} of the destination: column {} was added there outside driftless, so older rows \
+         lack the source's values for that column; driftless resyncs the copy automatically",
+        target.name,
+        unfilled.join(", ")
+    )))
+}
+
+/// Lists the new columns in which the destination's older rows may lack the source's value. A column is new if the
+/// source's definition `shape` has it, and the earlier definition `before` does not.
+pub fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
+    let is_unfilled = |column: &&Column| {
+        let differs = |existing: &TargetColumn| older(column, shape, Some(before)) != Some(existing.older.as_deref());
+        before.column(&column.name).is_none() && target.column(&column.name).is_some_and(differs)
+    };
+    shape.columns.iter().filter(is_unfilled).map(|column| format!("{:?}", column.name)).collect()
+}
+
+fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
+    shape.columns.iter().filter(|column| target.column(&column.name).is_none()).collect()
+}
+
+/// Returns an explanation if the source may have renamed a column. driftless suspects a rename if each of the two
+/// tables has a column that the other lacks.
+///
+/// `before` is the source's definition at the last time that the two tables matched. An extra column of the destination
+/// suggests a rename only if `before` has that column too.
+pub fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
+    let missing = missing(target, shape);
+    let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
+    let is_left = |existing: &&TargetColumn| {
+        let had = before.is_none_or(|before| before.column(&existing.name).is_some());
+        had && !existing.generated && shape.column(&existing.name).is_none() && !computed(&existing.name)
+    };
+    let left: Vec<&TargetColumn> = target.columns.iter().filter(is_left).collect();
+    let needed = left.iter().filter(|existing| existing.required).count();
+    if missing.is_empty() || left.is_empty() || target.misfits(shape, &[]).len() > missing.len() + needed {
+        return None;
+    }
+    let list = |names: Vec<&str>| names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
+    Some(format!(
+        "table {:?} of the destination: it has no column {}, and the source has no column {}: if the column was \
+         renamed at the source, rename it at the destination too; if not, add the missing column yourself, {THEN}",
+        target.name,
+        list(missing.iter().map(|column| column.name.as_str()).collect()),
+        list(left.iter().map(|existing| existing.name.as_str()).collect()),
+    ))
+}
+
+/// Returns the value of `column` in rows that are older than the column: text, or `Some(None)` for NULL. Returns `None`
+/// if the value cannot be known.
+fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Option<Option<&'c str>> {
+    if column.older.is_some() {
+        return Some(column.older.as_deref());
+    }
+    // If the source has rewritten all rows, perhaps when it added the column, each row may have its own value.
+    let same_rows =
+        |files: &String| files.is_empty() || before.is_some_and(|before| before.rewritten.as_ref() == Some(files));
+    let is_always_null = column.default.is_none() && column.identity.is_none() && !column.not_null;
+    (is_always_null || shape.rewritten.as_ref().is_some_and(same_rows)).then_some(None)
+}
+
+/// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
+fn add(table: &str, column: &Column, older: Option<&str>) -> String {
+    let name = ddl::quote(&column.name);
+    let collation = ddl::collate(column.collation.as_deref());
+    let mut out = format!("alter table {table} add column {name} {}{collation}", column.type_name);
+    if let Some(older) = older {
+        out.push_str(&format!(" default {}", ddl::literal(older)));
+        if column.not_null {
+            out.push_str(" not null");
+        }
+    }
+    match &column.default {
+        Some(default) => out.push_str(&format!("; alter table {table} alter column {name} set default {default}")),
+        None if older.is_some() => out.push_str(&format!("; alter table {table} alter column {name} drop default")),
+        None => {}
+    }
+    out
+}
+
+/// Returns the columns that the current definition `latest` has and the old definition `shape` lacks. Each entry is the
+/// quoted name, and the SQL value to write for rows that still arrive in the old definition. Leaves out a column that
+/// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
+pub fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
+    let mut out = Vec::new();
+    for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
+        let Some(existing) = target.column(&column.name) else { continue };
+        let value = match older(column, latest, Some(shape)) {
+            Some(Some(value)) => ddl::literal(value),
+            Some(None) if column.default.is_some() && !column.not_null => "null".to_owned(),
+            _ => continue,
+        };
+        out.push((existing.quoted.clone(), format!("{value}::{}", existing.full_type)));
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn column(name: &str) -> Column {
+        Column { name: name.into(), type_name: "integer".into(), ..Column::default() }
+    }
+
+    fn shape(names: &[&str]) -> Shape {
+        Shape {
+            columns: names.iter().map(|name| column(name)).collect(),
+            rewritten: Some("7".into()),
+            ..Shape::default()
+        }
+    }
+
+    fn target(names: &[&str]) -> Target {
+        let existing = |name: &&str| TargetColumn {
+            name: (*name).to_owned(),
+            quoted: ddl::quote(name),
+            type_sql: "integer".into(),
+            full_type: "integer".into(),
+            oid: 23,
+            in_arrays: true,
+            always: false,
+            required: false,
+            generated: false,
+            not_null: false,
+            older: None,
+        };
+        Target {
+            name: "public.t".into(),
+            sql: "x".into(),
+            rows: "only x".into(),
+            oid: 1,
+            columns: names.iter().map(existing).collect(),
+            unique: Vec::new(),
+            truncate: true,
+            was_empty: false,
+            unlogged: false,
+        }
+    }
+
+    #[test]
+    fn new_column_fills_existing_rows_with_the_sources_value() {
+        let with = |older: Option<&str>, default: Option<&str>, not_null| Column {
+            older: older.map(str::to_owned),
+            default: default.map(str::to_owned),
+            not_null,
+            ..column("c")
+        };
+        let begin = "alter table x add column \"c\" integer";
+        for (column, rest) in [
+            (with(None, None, false), ""),
+            (with(None, Some("0"), false), "; alter table x alter column \"c\" set default 0"),
+            (with(Some("5"), None, true), " default '5' not null; alter table x alter column \"c\" drop default"),
+            (with(Some("5"), Some("7"), false), " default '5'; alter table x alter column \"c\" set default 7"),
+            (with(None, Some("0"), true), "; alter table x alter column \"c\" set default 0"),
+        ] {
+            assert_eq!(add("x", &column, column.older.as_deref()), format!("{begin}{rest}"));
+        }
+    }
+
+    #[test]
+    fn existing_column_is_unfilled_if_older_rows_differ() {
+        let (before, mut now, mut target) = (shape(&["a"]), shape(&["a", "c"]), target(&["a", "c"]));
+        assert_eq!(unfilled(&target, &now, &before), [""; 0], "older rows have NULL on both sides");
+        now.columns[1].older = Some("5".into());
+        assert_eq!(unfilled(&target, &now, &before), ["\"c\""]);
+        assert_eq!(unfilled(&target, &now, &now), [""; 0], "the column is not new");
+        target.columns[1].older = Some("5".into());
+        assert_eq!(unfilled(&target, &now, &before), [""; 0], "the sink added the column with the same default");
+    }
+
+    #[test]
+    fn value_in_older_rows_is_unknown_after_a_rewrite() {
+        let mut defaulted = column("c");
+        defaulted.default = Some("0".into());
+        let (then, mut now) = (shape(&["a"]), shape(&["a", "c"]));
+        assert_eq!(older(&defaulted, &now, Some(&then)), Some(None));
+        assert_eq!(older(&defaulted, &now, None), None, "the earlier shape of the table is unknown");
+        now.rewritten = Some("8".into());
+        assert_eq!(older(&defaulted, &now, Some(&then)), None);
+        assert_eq!(
+            older(&column("c"), &now, Some(&then)),
+            Some(None),
+            "the column has no default, so older rows have NULL"
+        );
+        now.rewritten = Some(String::new());
+        assert_eq!(older(&defaulted, &now, None), Some(None));
+        now.rewritten = None;
+        assert_eq!(older(&defaulted, &now, None), None, "an earlier release did not record rewrites");
+        defaulted.older = Some("5".into());
+        assert_eq!(older(&defaulted, &now, None), Some(Some("5")));
+    }
+
+    #[test]
+    fn missing_column_may_be_a_renamed_one() {
+        let (old, new) = (shape(&["a", "v"]), shape(&["a", "u"]));
+        for before in [None, Some(&old)] {
+            let why = renamed(&target(&["a", "v"]), &new, before).unwrap();
+            assert!(why.contains("no column \"u\"") && why.contains("no column \"v\""), "{why}");
+        }
+        let wider = shape(&["a", "v", "w"]);
+        let own = target(&["a", "v", "own"]);
+        assert_eq!(renamed(&own, &wider, Some(&old)), None, "only the destination ever had this column");
+        assert!(renamed(&own, &wider, None).is_some());
+        assert_eq!(renamed(&own, &old, None), None, "no column is missing");
+    }
+
+    #[test]
+    fn older_rows_get_the_sources_values_for_later_columns() {
+        let (old, mut new) = (shape(&["a"]), shape(&["a", "b", "c", "d"]));
+        new.columns[1].older = Some("5".into());
+        new.columns[2].default = Some("0".into());
+        let found = backfills(&target(&["a", "b", "c", "d"]), &old, &new);
+        let filling = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        assert_eq!(found, [filling("\"b\"", "'5'::integer"), filling("\"c\"", "null::integer")]);
+        assert_eq!(backfills(&target(&["a"]), &old, &new), []);
+    }
+}

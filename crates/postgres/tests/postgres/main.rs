@@ -1,0 +1,19 @@
+//! The PostgreSQL backend against real servers.
+#![allow(clippy::unwrap_used)] // A failing test panics.
+
+mod admin;
+mod check;
+mod conn;
+mod contracts;
+mod sink;
+mod store;
+mod stream;
+mod watch;
+
+use driftless_postgres::Options;
+use driftless_testkit::timing::timing;
+
+/// The default options of a PostgreSQL side, with [`timing`].
+fn pg_options(stream: impl Into<String>, conn_string: impl Into<String>) -> Options {
+    Options { timing: timing(), ..Options::new(stream, conn_string) }
+}

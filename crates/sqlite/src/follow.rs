@@ -1,0 +1,277 @@
+//! Follows the log, table `events`: waits for a commit, reads the new events, and checks that none is missing.
+//!
+//! Each read is one short transaction. Between reads, there is no lock and no open transaction. A row may be newer than
+//! the event that names it, so applying only some of the changes could give the sink a state that the source never had.
+//! The sink therefore gets all changes up to the end of the log as one unit: only the last batch has a mark, a position
+//! from which a tail can resume.
+//!
+//! The functions here block, so they run on the tail's own thread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, PartitionId, Position, Steps, Table};
+
+use super::events::{self, Page};
+use super::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
+use super::options::Options;
+use super::reader::{Reader, View};
+use super::source::{Shared, partition};
+use super::watch::{FileId, Signature};
+use super::writer::now;
+
+/// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
+/// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
+/// How long the tail retries if it cannot read the file, before it reports the error.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+/// How long SQLite waits for the lock on the file. After that, [`Feed::next`] checks whether it should stop.
+const LOCK_WAIT: Duration = Duration::from_millis(50);
+
+/// Produces the batches of a tail, on the tail's thread.
+pub(super) trait Feed: Send {
+    /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
+    fn step(&mut self, batch: &mut Batch) -> Result<bool>;
+
+    /// Returns how long to wait before the next step. `failed`: the previous step could not read the file.
+    fn pause(&self, failed: bool) -> Duration;
+
+    /// Waits for the next changes, and fills `batch` with them. Returns `None` if `stop` was set.
+    fn next(&mut self, mut batch: Batch, stop: &AtomicBool) -> Result<Option<Batch>> {
+        let mut failing_since: Option<Instant> = None;
+        // ORDERING: Relaxed: no other memory depends on the flag, and the next round of the loop sees it.
+        while !stop.load(Ordering::Relaxed) {
+            match self.step(&mut batch) {
+                Ok(true) => return Ok(Some(batch)),
+                Ok(false) => failing_since = None,
+                // A writer is in the middle of its commit, or the file is being replaced.
+                Err(error) if error.fault() == Fault::Transient => {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
+                        return Err(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+            thread::sleep(self.pause(failing_since.is_some()));
+        }
+        Ok(None)
+    }
+}
+
+/// Follows the log for one tail.
+pub(super) struct Follower {
+    reader: Reader,
+    shared: Shared,
+    table: Arc<Table>,
+    fill: usize,
+    every: Duration,
+    file: FileId,
+    generation: u64,
+    /// The last event that was read.
+    cursor: LogPosition,
+    /// The last position from which a tail can resume. `since_mark` counts the changes that were read after it.
+    boundary: Position,
+    since_mark: u64,
+    /// When the log was last seen to end at `cursor`.
+    looked: Option<Instant>,
+    /// The file's signature when the log was last seen to end at `cursor`; `None` if unknown.
+    signature: Option<Signature>,
+    counter: Option<u32>,
+    /// The id of the oldest event at the last read.
+    first: Option<u64>,
+    marked: Instant,
+    /// The partition of the previous log generation, and its last position. The next batch marks that partition's end.
+    ended: Option<(PartitionId, Position)>,
+}
+
+impl Follower {
+    pub(super) fn new(
+        options: &Options,
+        shared: Shared,
+        file: FileId,
+        generation: u64,
+        cursor: LogPosition,
+        fill: usize,
+    ) -> Self {
+        // Only the wall clock tells how long ago an earlier process saw the end of the log. If the clock was set back
+        // in the meantime, that duration is unknown.
+        let looked = cursor.seen.and_then(|seen| {
+            let ago = u64::try_from(now() - seen.at).ok()?;
+            Instant::now().checked_sub(Duration::from_nanos(ago))
+        });
+        Self {
+            reader: Reader::new(&options.file(), LOCK_WAIT.min(options.busy_timeout), false),
+            shared,
+            table: Arc::default(),
+            fill,
+            every: options.watch_every,
+            file,
+            generation,
+            cursor,
+            boundary: Position::at(cursor.text()),
+            since_mark: 0,
+            looked,
+            signature: None,
+            counter: cursor.seen.map(|seen| seen.counter),
+            first: None,
+            marked: Instant::now(),
+            ended: None,
+        }
+    }
+
+    /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
+    /// Fails if a change may be missing.
+    pub(super) fn check_position(&self, reader: &Reader) -> Result<()> {
+        let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
+        if let Verdict::Lost(why) = verdict {
+            return Err(self.shared.position_lost(why));
+        }
+        self.publish();
+        Ok(())
+    }
+
+    fn judge(&self, view: &View<'_>) -> Result<(LogState, Verdict)> {
+        let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
+        let state = events::log_state(view, &self.cursor, now())?;
+        Ok((state, judge(&self.cursor, elapsed, &state)))
+    }
+
+    /// Moves the changes of `page` into `batch`. Returns true if the batch has something to send.
+    fn take(&mut self, page: &Page, stable: Option<Signature>, counter: u32, batch: &mut Batch) -> Result<bool> {
+        if page.gap {
+            return Err(self.shared.position_lost(GAP));
+        }
+        let base = self.boundary.plus(self.since_mark);
+        let count = page.rows.len();
+        if count > 0 {
+            batch.begin(&partition(self.file, self.generation), base.clone(), Steps::Ordinal);
+            let table = batch.table(&self.table);
+            page.rows.push_to(batch, table);
+            self.cursor = page.upto;
+            self.since_mark += count as u64;
+        }
+        if page.ended {
+            self.note_log_end(counter);
+            self.looked = Some(Instant::now());
+            self.signature = stable;
+            if self.since_mark > 0 {
+                if count == 0 {
+                    batch.begin(&partition(self.file, self.generation), base, Steps::Ordinal);
+                }
+                self.mark(batch, counter);
+                self.publish();
+                return Ok(true);
+            }
+        }
+        self.publish();
+        // Teleport also commits when it only trims the log. Then there is no new event, but it may be time to send the
+        // position again.
+        let due = page.ended && self.marked.elapsed() >= KEEPALIVE_EVERY;
+        Ok(count > 0 || due && self.keepalive(batch, counter))
+    }
+
+    /// Notes that the log ends at the cursor now. `counter`: the file's change counter.
+    fn note_log_end(&mut self, counter: u32) {
+        let last = self.cursor.seen.map_or(i128::MIN, |seen| seen.at);
+        let at = now().max(last + i128::from(last != i128::MIN));
+        self.cursor.seen = Some(SeenEnd { at, counter, first: self.first });
+    }
+
+    /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
+    fn mark(&mut self, batch: &mut Batch, counter: u32) {
+        self.note_log_end(counter);
+        self.boundary = Position::at(self.cursor.text());
+        self.since_mark = 0;
+        self.marked = Instant::now();
+        batch.mark(self.boundary.clone());
+    }
+
+    fn keepalive(&mut self, batch: &mut Batch, counter: u32) -> bool {
+        if self.since_mark > 0 {
+            return false;
+        }
+        batch.begin(&partition(self.file, self.generation), self.boundary.clone(), Steps::Ordinal);
+        self.mark(batch, counter);
+        true
+    }
+
+    /// Starts a new generation of the log, after Teleport has emptied the idle log. Each generation is a partition.
+    /// `batch` begins the new partition, and the next batch ends the old partition. With this order, the checkpoint
+    /// names the new partition even after a crash between the two batches.
+    fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
+        self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
+        self.generation += 1;
+        self.cursor = LogPosition { seen: Some(SeenEnd { at: now(), counter, first: Some(1) }), ..LogPosition::BEFORE };
+        self.boundary = Position::at(self.cursor.text());
+        self.looked = Some(Instant::now());
+        self.signature = None;
+        self.marked = Instant::now();
+        batch.begin(&partition(self.file, self.generation), Position::Start, Steps::Ordinal);
+        batch.mark(self.boundary.clone());
+        self.publish();
+    }
+
+    /// Records this tail's position in `shared`, where the source reads it to compute its head.
+    fn publish(&self) {
+        let mut state = self.shared.lock();
+        state.generation = self.generation;
+        state.cursor = Some((self.cursor, self.looked));
+    }
+}
+
+impl Feed for Follower {
+    fn step(&mut self, batch: &mut Batch) -> Result<bool> {
+        if let Some((partition, base)) = self.ended.take() {
+            batch.begin(&partition, base, Steps::Ordinal);
+            batch.mark(Position::End);
+            return Ok(true);
+        }
+        let signature = self.reader.signature()?;
+        if signature.file != self.file {
+            return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
+        }
+        if self.signature.as_ref() == Some(&signature) {
+            // There was no commit since the end of the log was seen, so the log still ends there.
+            self.looked = Some(Instant::now());
+            self.publish();
+            return Ok(self.marked.elapsed() >= KEEPALIVE_EVERY && self.keepalive(batch, signature.counter()));
+        }
+        let (verdict, page, stable, counter, first) = self.reader.read("follow the log", |view| {
+            let (state, verdict) = self.judge(view)?;
+            let page = match verdict {
+                Verdict::Continues => Some(events::page(view, &self.cursor, &state, self.fill)?),
+                _ => None,
+            };
+            // The file's signature, if nothing was committed while the transaction began.
+            let stable = (view.inside == *view.before && view.before.is_settled()).then(|| view.before.clone());
+            let first = state.ends.map_or((self.cursor.id == 0).then_some(1), |(first, _)| Some(first.id));
+            Ok((verdict, page, stable, view.inside.counter(), first))
+        })?;
+        if self.counter.is_some_and(|last| counter.wrapping_sub(last).cast_signed() < 0) {
+            let why = "the file was set back to an older state while driftless followed it";
+            return Err(self.shared.position_lost(why));
+        }
+        (self.counter, self.first) = (Some(counter), first);
+        match verdict {
+            Verdict::Lost(why) => Err(self.shared.position_lost(why)),
+            Verdict::Emptied if self.since_mark > 0 => Err(self
+                .shared
+                .position_lost("Teleport emptied its change log (table `events`) before driftless had read all of it")),
+            Verdict::Emptied => {
+                self.begin_generation(counter, batch);
+                Ok(true)
+            }
+            Verdict::Continues => {
+                let page = page.ok_or_else(|| Error::bug("cannot follow a SQLite log: no events were read"))?;
+                self.take(&page, stable, counter, batch)
+            }
+        }
+    }
+
+    fn pause(&self, failed: bool) -> Duration {
+        if failed { Duration::from_millis(2).min(self.every) } else { self.every }
+    }
+}

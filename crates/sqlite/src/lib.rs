@@ -1,0 +1,57 @@
+//! Teleport's `lite` backend: one SQLite file with the tables `kv` and `events`.
+//!
+//! Table `kv` has the items. Table `events` is a log of the last ten minutes: it tells which keys have changed, and
+//! driftless then reads these keys from `kv`. At a source, driftless creates and alters nothing. It reads in short
+//! transactions, so that Teleport's writes never wait for long.
+//!
+//! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
+
+pub mod body;
+pub mod check;
+mod convert;
+mod differ;
+mod endpoint;
+mod events;
+mod fault;
+mod follow;
+pub mod log;
+pub mod open;
+pub mod options;
+mod reader;
+mod record;
+mod rows;
+mod schema;
+mod settings;
+pub mod sink;
+pub mod source;
+pub mod store;
+mod tail;
+pub mod time;
+mod watch;
+mod writer;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use driftless_core::endpoint::Registration;
+use driftless_core::model::Backend;
+pub use options::{Journal, Options, Role, Sync};
+pub use sink::SqliteSink;
+pub use source::SqliteSource;
+pub use store::SqliteStore;
+
+/// The name of this backend.
+pub const BACKEND: Backend = Backend("sqlite");
+
+/// What a program needs to offer this backend.
+pub const REGISTRATION: Registration = Registration {
+    backend: BACKEND,
+    aliases: &["dir"],
+    read: settings::read,
+    codec: |_| Ok(Arc::new(convert::Sqlite)),
+    raw: None,
+    events: None,
+};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

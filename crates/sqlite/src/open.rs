@@ -1,0 +1,73 @@
+//! Checks the configured path of a SQLite backend, before driftless opens the database.
+//!
+//! `teleport backend clone` mistakes a wrong directory for an empty backend. driftless instead reports an error that
+//! says where the database probably is. Only a destination's file may be missing.
+
+use std::fs;
+use std::path::Path;
+
+use driftless_core::error::{Error, Fault, Result};
+
+use super::options::{Options, Role};
+use super::reader::Reader;
+use super::watch::Watch;
+
+/// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
+pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
+    check_path(&options.path)?;
+    let file = options.file();
+    let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
+    match fs::metadata(&file) {
+        Ok(meta) if !meta.is_file() => {
+            Err(refused("it is not a file; `path` must be the directory that holds sqlite.db"))
+        }
+        Ok(_) => match Watch::new(&file).signature() {
+            Ok(signature) if signature.is_database() => {
+                Ok(Some(Reader::new(&file, options.busy_timeout, role == Role::Sink)))
+            }
+            Ok(_) => Err(refused("the file is not a SQLite database, or it is encrypted")),
+            Err(error) => Err(refused("driftless may not read it").because(error)),
+        },
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
+            Role::Sink => Ok(None),
+            Role::Source => Err(refused(
+                "there is no such file; `path` must be the directory that holds sqlite.db, usually <data_dir>/backend",
+            )),
+        },
+        Err(error) => Err(refused("driftless has no access to it").because(error)),
+    }
+}
+
+/// Checks the path like [`locate`], but before the file is needed. A missing or unusable file gives `None` instead of
+/// an error, because its disk may be mounted later.
+pub fn locate_early(options: &Options, role: Role) -> Result<Option<Reader>> {
+    match locate(options, role) {
+        Err(error) if error.fault() == Fault::Refused => Ok(None),
+        located => located,
+    }
+}
+
+/// Fails if `path` is a file, Teleport's data directory, or a directory named `proc`. In `proc`, Teleport keeps the
+/// identity of its process, which must never be copied.
+fn check_path(path: &Path) -> Result<()> {
+    let wrong = |why: String| Err(Error::config(format!("cannot open {}: {why}", path.display())));
+    let meant = path.join("backend");
+    if meant.join("sqlite.db").is_file() {
+        return wrong(format!(
+            "this is Teleport's data directory; its backend is {}, which is probably the path that was meant",
+            meant.display()
+        ));
+    }
+    if path.is_file() {
+        let directory = path.parent().unwrap_or(path).display();
+        return wrong(format!("`path` must be a directory, not a file; {directory} was probably meant"));
+    }
+    let real = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    if real.file_name().is_some_and(|name| name == "proc") {
+        return wrong(format!(
+            "it holds the identity of the Teleport process, which must never be copied; the backend is {}",
+            real.with_file_name("backend").display()
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Reads the configuration keys of a SQLite backend.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::error::Result;
+use driftless_core::model::{Backend, Layout};
+use driftless_core::yaml::Section;
+use serde_json::Value;
+
+use crate::{BACKEND, Journal, Options, Sync, endpoint};
+
+pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+    // driftless ignores these: they control Teleport's own poller and cache.
+    keys.accept(&["buffer_size", "poll_stream_period"]);
+    let path = keys.required("path", "the directory that holds sqlite.db, such as /var/lib/teleport/backend")?;
+    let mut options = Options::new(path);
+    options.timing = keys.context.timing;
+    options.sync = keys.choice("sync", &Sync::ALL)?.unwrap_or_default();
+    // At a source, ignore this key: Teleport chooses the journal mode of its file.
+    options.journal = keys.choice("journal", &Journal::ALL)?.filter(|_| side == Side::Sink);
+    // The unit is milliseconds, as in Teleport's configuration.
+    let timeout = keys.number("busy_timeout", 0, 3_600_000)?.map(|millis| Duration::from_millis(millis.unsigned_abs()));
+    options.busy_timeout = timeout.unwrap_or(options.busy_timeout);
+    options.events_off = keys.boolean("events_off")?.unwrap_or(false);
+    if keys.layout()? == Layout::Raw {
+        return Err(keys.wrong(
+            "layout",
+            "must be teleport for a SQLite file; the value raw is for PostgreSQL, etcd and DynamoDB",
+        ));
+    }
+    keys.finish()?;
+    Ok(Arc::new(options))
+}
+
+impl Settings for Options {
+    fn backend(&self) -> Backend {
+        BACKEND
+    }
+
+    fn layout(&self) -> Layout {
+        Layout::Teleport
+    }
+
+    fn equals(&self, other: &dyn Settings) -> bool {
+        settings_of(other) == Some(self)
+    }
+
+    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+        let other = settings_of::<Self>(other)?;
+        (canonical(&self.path) == canonical(&other.path)).then_some("SQLite file")
+    }
+
+    fn traits(&self) -> SourceTraits {
+        SourceTraits { forgets: true, ..SourceTraits::default() }
+    }
+
+    fn storage(&self) -> Vec<(&'static str, Value)> {
+        vec![("path", self.path.display().to_string().into())]
+    }
+
+    fn open(&self, _: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+        endpoint::open(self, side)
+    }
+}
+
+/// Returns the path with links resolved, as far as the path exists.
+fn canonical(path: &Path) -> PathBuf {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    for ancestor in absolute.ancestors() {
+        if let Ok(resolved) = ancestor.canonicalize() {
+            let rest = absolute.strip_prefix(ancestor).unwrap_or(Path::new(""));
+            // `join` with an empty rest would add a slash to the path.
+            return if rest.as_os_str().is_empty() { resolved } else { resolved.join(rest) };
+        }
+    }
+    absolute
+}

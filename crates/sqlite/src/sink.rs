@@ -1,0 +1,181 @@
+//! A SQLite backend as a destination.
+//!
+//! driftless creates the file as Teleport does (directory 0700, file 0600, Teleport's tables and indexes). The file
+//! also holds the checkpoints, so one transaction writes both data and checkpoint.
+//!
+//! SQLite lets one writer in at a time. So when a new owner has the write lock and claims a lane, no commit of the old
+//! owner is under way. The claim raises the lane's epoch, so later commits of the old owner fail. If the old owner is
+//! suspended within a transaction, it keeps the lock, and the claim fails after the busy timeout.
+//!
+//! This sink needs no heartbeat: while an owner has a transaction open, no other process can write, or claim the lane.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::ledger::refuse_if_claimed;
+use driftless_core::model::{Claim, Finding, LaneRecord, StreamId, StreamRecord, Table};
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::source::Fut;
+use rusqlite::{Connection, OpenFlags, TransactionBehavior};
+
+use super::fault::fault;
+use super::open::{locate, locate_early};
+use super::options::{Journal, Options, Role};
+use super::reader::uri;
+use super::store::blocking;
+use super::writer::SqliteWriter;
+use super::{record, schema};
+
+/// One SQLite file as a destination.
+pub struct SqliteSink {
+    options: Arc<Options>,
+}
+
+impl SqliteSink {
+    /// Creates the sink for the backend in `options.path`, which need not exist yet. Writes nothing.
+    pub fn open(options: &Options) -> Result<Self> {
+        if options.journal == Some(Journal::Off) {
+            return Err(Error::config(
+                "cannot open `dst`: with `journal` OFF, SQLite cannot undo failed commits; set `journal` to DELETE or \
+                 WAL",
+            ));
+        }
+        locate_early(options, Role::Sink)?;
+        Ok(Self { options: Arc::new(options.clone()) })
+    }
+}
+
+impl Sink for SqliteSink {
+    driftless_core::without!(attach_source, heartbeat, prepare, lost, settle);
+
+    fn limits(&self) -> Limits {
+        // LIMIT: large enough that thousands of rows share one fsync. Small enough that the changes of a commit take
+        // only a part of the memory budget, and that readers of the file never wait long.
+        Limits { changes: 16_384, bytes: 16 << 20, stage: true, in_flight: 2 }
+    }
+
+    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+        let (options, stream) = (Arc::clone(&self.options), stream.clone());
+        Box::pin(blocking(move || {
+            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
+            reader.read("read the record of a stream", |view| {
+                match schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
+                    true => record::inspect(view.connection, &stream),
+                    false => Ok(None),
+                }
+            })
+        }))
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        let (options, claim) = (Arc::clone(&self.options), claim.clone());
+        Box::pin(blocking(move || {
+            let (taken, connection) = claim_lane(&options, &claim)?;
+            let writer = SqliteWriter::start(&options, &claim, &taken, connection)?;
+            Ok((taken, Box::new(writer) as Box<dyn Writer>))
+        }))
+    }
+
+    fn preflight<'a>(&'a self, claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
+        let (options, claim) = (Arc::clone(&self.options), claim.clone());
+        Box::pin(blocking(move || {
+            let attempt = format!("claim stream {}", claim.stream);
+            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(Vec::new()) };
+            reader.read(&attempt, |view| {
+                if schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
+                    record::admit(view.connection, &claim, &attempt)?;
+                }
+                Ok(Vec::new())
+            })
+        }))
+    }
+
+    fn forget<'a>(&'a self, stream: &'a StreamId, seen: &'a StreamRecord) -> Fut<'a, ()> {
+        let (options, stream, seen) = (Arc::clone(&self.options), stream.clone(), seen.clone());
+        Box::pin(blocking(move || forget(&options, &stream, &seen)))
+    }
+}
+
+/// Removes the record of a stream. If that was the last record, also drops driftless' own tables. `seen` is the record
+/// that the caller read earlier: fails if a process has claimed a lane since then.
+fn forget(options: &Options, stream: &StreamId, seen: &StreamRecord) -> Result<()> {
+    if locate(options, Role::Sink)?.is_none() {
+        return Ok(());
+    }
+    let attempt = format!("forget stream {stream}");
+    let failed = |error| fault(&attempt, error);
+    let mut connection = connect(options, &attempt)?;
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+    if !schema::has_ours(&transaction).map_err(failed)? {
+        return Ok(());
+    }
+    if let Some(known) = record::inspect(&transaction, stream)? {
+        refuse_if_claimed(stream, seen, &known)?;
+    }
+    schema::forget(&transaction, stream.as_str()).map_err(failed)?;
+    transaction.commit().map_err(failed)
+}
+
+fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connection)> {
+    let attempt = &claim.to_string();
+    locate(options, Role::Sink)?;
+    make_file(options)?;
+    let mut connection = connect(options, attempt)?;
+    let transaction = connection
+        .transaction_with_behavior(TransactionBehavior::Immediate)
+        .map_err(|error| fault(&format!("take the write lock of {} to {attempt}", options.file().display()), error))?;
+    let made =
+        schema::create(&transaction).map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
+    if made {
+        record::mark_replaced(&transaction)?;
+    }
+    let taken = record::claim(&transaction, claim)?;
+    transaction.commit().map_err(|error| fault(attempt, error))?;
+    Ok((taken, connection))
+}
+
+/// Opens a connection for writing. The file must exist.
+pub(super) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
+    let failed = |error| fault(attempt, error);
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
+    connection.busy_timeout(options.busy_timeout).map_err(failed)?;
+    if let Some(journal) = options.journal {
+        connection.pragma_update(None, "journal_mode", journal.sql()).map_err(failed)?;
+    }
+    connection.pragma_update(None, "synchronous", options.sync.sql()).map_err(failed)?;
+    Ok(connection)
+}
+
+/// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both
+/// survive a power cut.
+fn make_file(options: &Options) -> Result<()> {
+    let failed = |path: &Path, why: io::Error| Error::refused(format!("cannot create {}", path.display())).because(why);
+    let file = options.file();
+    if file.exists() {
+        return Ok(());
+    }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&options.path)
+        .map_err(|error| failed(&options.path, error))?;
+    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file) {
+        Ok(_) => {}
+        // Another lane or process has just created the file. Do not open it here, because closing it would release
+        // SQLite's locks: see `watch`.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+        Err(error) => return Err(failed(&file, error)),
+    }
+    // A new file or directory survives a power cut only if its parent directory was synced.
+    for directory in [Some(options.path.as_path()), options.path.parent()].into_iter().flatten() {
+        if directory.exists() {
+            File::open(directory).and_then(|opened| opened.sync_all()).map_err(|error| failed(directory, error))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! Reads the current rows of a SQLite backend: table `kv`, in key order.
+//!
+//! A page is one short read transaction, so no writer waits for longer than a page takes. The next page begins right
+//! after the last key, so no key is skipped. A scan does not show the table at one moment: that would take one long
+//! read transaction, which stops the writer in the rollback modes.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Position, Table};
+use driftless_core::source::Fut;
+use driftless_core::store::{Range, Store, between, bounds};
+use rusqlite::types::ValueRef;
+
+use super::fault::fault;
+use super::open::{locate, locate_early};
+use super::options::{Options, Role};
+use super::reader::{Reader, View};
+use super::rows::{Key, Rows};
+use super::source;
+
+/// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
+/// of percent.
+const SAMPLES: i64 = 32;
+
+/// Reads the items of a SQLite backend: the rows of table `kv`.
+pub struct SqliteStore {
+    options: Arc<Options>,
+    role: Role,
+    table: Arc<Table>,
+    reader: Option<Arc<Reader>>,
+}
+
+impl SqliteStore {
+    /// Creates the store of the backend in `options.path`. The file may be missing now. A source's file must exist by
+    /// the first read.
+    pub fn open(options: &Options, role: Role) -> Result<Self> {
+        let reader = locate_early(options, role)?.map(Arc::new);
+        Ok(Self { options: Arc::new(options.clone()), role, table: Arc::default(), reader })
+    }
+
+    /// With `events_off`, reports the rows that were read to the sources. See [`source::report_read`].
+    fn report_read(&self, rows: &Rows) {
+        if self.role == Role::Source && self.options.events_off {
+            source::report_read(&self.options.file(), rows);
+        }
+    }
+
+    /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
+    /// exist when the store was opened.
+    fn reader(&self) -> Result<Option<Arc<Reader>>> {
+        match &self.reader {
+            Some(reader) => Ok(Some(Arc::clone(reader))),
+            None => Ok(locate(&self.options, self.role)?.map(Arc::new)),
+        }
+    }
+
+    /// Runs `f` in a read transaction, on a thread for blocking work. Returns `None` if a sink has no file or no table
+    /// `kv`.
+    fn read<T: Send + 'static>(
+        &self,
+        attempt: &'static str,
+        mut f: impl FnMut(&View<'_>) -> Result<T> + Send + 'static,
+    ) -> Fut<'_, Option<T>> {
+        Box::pin(async move {
+            let Some(reader) = self.reader()? else { return Ok(None) };
+            let role = self.role;
+            blocking(move || {
+                reader.read(attempt, |view| match (view.has_kv, role) {
+                    (true, _) => f(view).map(Some),
+                    (false, Role::Sink) => Ok(None),
+                    (false, Role::Source) => Err(no_table(&reader)),
+                })
+            })
+            .await
+        })
+    }
+}
+
+/// Runs blocking work on the threads that the runtime has for it.
+pub(super) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    match tokio::task::spawn_blocking(f).await {
+        Ok(result) => result,
+        Err(error) if error.is_cancelled() => Err(Error::stopped()),
+        Err(error) => Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error)),
+    }
+}
+
+pub(super) fn no_table(reader: &Reader) -> Error {
+    let file = reader.file().display();
+    Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
+}
+
+impl Store for SqliteStore {
+    driftless_core::without!(begin, stamp, visible, frozen);
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async {
+            let there = self.read("look for table kv", |_| Ok(())).await?;
+            Ok(there.map(|()| Arc::clone(&self.table)).into_iter().collect())
+        })
+    }
+
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async move {
+            let cuts = self.read("cut table kv into ranges", move |view| cuts(view, count)).await?;
+            let Some(cuts) = cuts else { return Ok(Vec::new()) };
+            let cuts = cuts.iter().map(Vec::as_slice);
+            let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(cuts).chain([&b""[..]]).collect();
+            let range = |pair: &[&[u8]]| Range { name: between(pair[0], pair[1]), table: Arc::clone(&self.table) };
+            Ok(ends.windows(2).map(range).collect())
+        })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async move {
+            bounds_of(name)?;
+            Ok(Range { name: name.to_owned(), table: Arc::clone(&self.table) })
+        })
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let page = Page::new(range, after)?;
+            // The closure may run more than once, so the batch is filled only after it.
+            let rows = self.read("scan table kv", move |view| page.read(view, fill_bytes)).await?;
+            let mut batch = batch;
+            let index = batch.table(&range.table);
+            let (rows, ended) = rows.unwrap_or((Rows::default(), true));
+            self.report_read(&rows);
+            rows.push_to(&mut batch, index);
+            // Only the last page of a range can be empty.
+            let upto = if ended { Position::End } else { Position::at(batch.key(batch.len() - 1)) };
+            batch.mark(upto);
+            Ok(batch)
+        })
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+            let rows = self.read("read rows of table kv", move |view| get(view, &keys)).await?;
+            let index = batch.table(table);
+            if let Some(rows) = rows {
+                self.report_read(&rows);
+                rows.push_to(&mut batch, index);
+            }
+            Ok(batch)
+        })
+    }
+}
+
+pub(super) struct Page {
+    after: Option<Vec<u8>>,
+    from: Vec<u8>,
+    to: Vec<u8>,
+}
+
+impl Page {
+    fn new(range: &Range, after: &Position) -> Result<Self> {
+        let (from, to) = bounds_of(&range.name)?;
+        let after = match after {
+            Position::Start => None,
+            Position::At { at, .. } => Some(at.to_vec()),
+            Position::End => return Err(Error::bug("cannot scan table kv: the range was already read to its end")),
+        };
+        Ok(Self { after, from, to })
+    }
+
+    /// Describes the page that follows the key `after` in a scan of the whole table. `None` means the first page.
+    pub(super) fn starting_after(after: Option<Vec<u8>>) -> Self {
+        Self { after, from: Vec::new(), to: Vec::new() }
+    }
+
+    /// Reads the rows of the page, up to about `fill_bytes` bytes. Returns true if the range has no further rows.
+    pub(super) fn read(&self, view: &View<'_>, fill_bytes: usize) -> Result<(Rows, bool)> {
+        const ATTEMPT: &str = "scan table kv";
+        let (low, bound) = match &self.after {
+            Some(after) => ("key > ?1", after),
+            None => ("key >= ?1", &self.from),
+        };
+        let high = if self.to.is_empty() { "?2 = ''" } else { "key < ?2" };
+        let sql = format!(
+            "select key, modified, expires, value, {} from kv where {low} and {high} order by key",
+            view.revision
+        );
+        let failed = |error| fault(ATTEMPT, error);
+        let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
+        let mut found = statement.query((Key(bound), Key(&self.to))).map_err(failed)?;
+        let mut rows = Rows::default();
+        while let Some(row) = found.next().map_err(failed)? {
+            rows.add(ATTEMPT, row)?;
+            if rows.bytes() >= fill_bytes {
+                return Ok((rows, false));
+            }
+        }
+        Ok((rows, true))
+    }
+}
+
+fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
+    const ATTEMPT: &str = "read rows of table kv";
+    let failed = |error| fault(ATTEMPT, error);
+    let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
+    let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
+    let mut rows = Rows::default();
+    for key in keys {
+        let mut found = statement.query([Key(key)]).map_err(failed)?;
+        if let Some(row) = found.next().map_err(failed)? {
+            rows.add(ATTEMPT, row)?;
+        }
+    }
+    Ok(rows)
+}
+
+/// Returns the keys that divide the table into `count` parts of about the same number of rows. Samples rows by rowid,
+/// so that a large table is not read as a whole while its writer waits.
+fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
+    let failed = |error| fault("cut table kv into ranges", error);
+    let parts = i64::try_from(count.max(1)).unwrap_or(i64::MAX).min(1024); // LIMIT: more ranges than this have no use.
+    let mut ends = view.connection.prepare_cached("select min(rowid), max(rowid) from kv").map_err(failed)?;
+    let (low, high): (Option<i64>, Option<i64>) =
+        ends.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(failed)?;
+    let (Some(low), Some(high)) = (low, high) else { return Ok(Vec::new()) };
+    let wanted = parts * SAMPLES;
+    let step = (i128::from(high) - i128::from(low)) / i128::from(wanted) + 1;
+    let mut next = view
+        .connection
+        .prepare_cached("select key from kv where rowid >= ?1 order by rowid limit 1")
+        .map_err(failed)?;
+    let mut samples: Vec<Vec<u8>> = Vec::new();
+    for i in 0..wanted {
+        let Ok(rowid) = i64::try_from(i128::from(low) + step * i128::from(i)) else { break };
+        let mut found = next.query([rowid]).map_err(failed)?;
+        let Some(row) = found.next().map_err(failed)? else { break };
+        if let ValueRef::Text(key) = row.get_ref(0).map_err(failed)? {
+            samples.push(key.to_vec());
+        }
+    }
+    samples.sort_unstable();
+    samples.dedup();
+    let parts = usize::try_from(parts).unwrap_or(1).min(samples.len());
+    Ok((1..parts).filter_map(|part| samples.get(part * samples.len() / parts).cloned()).collect())
+}
+
+fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+    // The error does not show the range's name, because the name contains keys.
+    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of table kv"))
+}

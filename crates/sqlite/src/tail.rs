@@ -1,0 +1,84 @@
+//! The tail: passes empty batches to the thread that reads the file, and gets them back filled.
+//!
+//! The thread works only while it holds a batch. That is the backpressure: while the sink is slow, the thread does not
+//! read the file. Its next read must then prove that nothing was missed, as after any other pause.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crossbeam_channel::{Receiver, Sender};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Tail};
+use tokio::sync::mpsc;
+
+use super::follow::Feed;
+use super::source::Shared;
+
+/// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
+pub struct SqliteTail {
+    pool: Pool,
+    empty: Sender<Batch>,
+    filled: mpsc::Receiver<Result<Batch>>,
+    /// Whether the reading thread has been given a batch to fill, and has not returned it yet.
+    asked: bool,
+    stop: Arc<AtomicBool>,
+    shared: Shared,
+}
+
+impl SqliteTail {
+    pub(super) fn start(feed: Box<dyn Feed>, shared: Shared, pool: &Pool) -> Result<Self> {
+        let (empty, asks) = crossbeam_channel::bounded(1);
+        let (answers, filled) = mpsc::channel(1);
+        let stop = Arc::new(AtomicBool::new(false));
+        let stopped = Arc::clone(&stop);
+        thread::Builder::new()
+            .name("sqlite-tail".into())
+            .spawn(move || run(feed, &asks, &answers, &stopped))
+            .map_err(|error| Error::transient("cannot start the thread that follows a SQLite file").because(error))?;
+        Ok(Self { pool: pool.clone(), empty, filled, asked: false, stop, shared })
+    }
+}
+
+fn run(mut feed: Box<dyn Feed>, asks: &Receiver<Batch>, answers: &mpsc::Sender<Result<Batch>>, stop: &AtomicBool) {
+    for batch in asks {
+        let Some(answer) = feed.next(batch, stop).transpose() else { return };
+        if answers.blocking_send(answer).is_err() {
+            return;
+        }
+    }
+}
+
+impl Tail for SqliteTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async move {
+            let ended = || Error::bug("cannot follow a SQLite backend: the reader thread has ended");
+            if !self.asked {
+                let batch = self.pool.take().await;
+                // The thread is idle, and the channel has room for one batch. So this fails only if the thread has
+                // ended.
+                self.empty.try_send(batch).map_err(|_| ended())?;
+                self.asked = true;
+            }
+            let answer = self.filled.recv().await.ok_or_else(ended)?;
+            self.asked = false;
+            answer
+        })
+    }
+
+    /// Does nothing: Teleport trims the log by its own rules.
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl Drop for SqliteTail {
+    fn drop(&mut self) {
+        // ORDERING: Relaxed: no other memory depends on the flag.
+        self.stop.store(true, Ordering::Relaxed);
+        // The tail no longer updates its position, so the source must not compute its head from that position.
+        self.shared.lock().cursor = None;
+    }
+}

@@ -1,0 +1,339 @@
+//! Writes the changes of one lane (a share of the stream's keys, with its own checkpoint). Each lane has a thread for
+//! this, because calls to SQLite block.
+//!
+//! A commit is one transaction. It raises the lane's commit number, then writes the data, then the positions. It writes
+//! nothing if it was already applied, and fails if another process owns the lane. If the engine stages changes, the
+//! transaction begins then, and stays open until the commit. The writer rolls a failed commit back as a whole. Until
+//! the engine retries that commit, all later commits fail with a transient error.
+//!
+//! Like Teleport, the writer also adds a row to `events` for each change: another driftless may follow the copy, or
+//! Teleport may start on it. Commits remove events that are older than ten minutes, in small steps. The newest event
+//! stays, so that ids never start again.
+//!
+//! So the first copy writes each value twice. With rows of 0.5 KiB, the copy takes 1.4 times as long, and the file
+//! becomes twice as large. SQLite reuses that space once the events are removed. If no process reads the copy's events,
+//! `events_off: true` on the destination saves the time and the space.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use crossbeam_channel::{Receiver, Sender};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
+use driftless_core::ledger::CommitState;
+use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Op, StreamId};
+use driftless_core::sink::Writer;
+use driftless_core::source::Fut;
+use rusqlite::types::{Null, ToSqlOutput};
+use rusqlite::{Connection, params};
+use tokio::sync::oneshot;
+
+use super::body::Body;
+use super::fault::fault;
+use super::options::Options;
+use super::rows::Key;
+use super::sink::connect;
+use super::watch::{FileId, file_id};
+use super::{record, time};
+
+/// How long events are kept, here and by Teleport.
+const KEEP_EVENTS: Duration = Duration::from_secs(600);
+const TRIM_EVERY: Duration = Duration::from_secs(5);
+/// LIMIT: maximum number of old events that one commit removes, in a few milliseconds. A usual commit adds fewer.
+const TRIM_ROWS: u32 = 20_000;
+
+type Answer = oneshot::Sender<Result<()>>;
+
+enum Request {
+    Stage(Arc<Changes>, Answer),
+    Commit(Arc<Commit>, Answer),
+}
+
+/// The async side of a lane's writer: passes work to the lane's thread, and waits for its answers.
+pub struct SqliteWriter {
+    requests: Sender<Request>,
+}
+
+impl SqliteWriter {
+    /// Starts the thread of a lane that was just claimed. `taken`: the lane's record after the claim.
+    pub fn start(options: &Arc<Options>, claim: &Claim, taken: &LaneRecord, connection: Connection) -> Result<Self> {
+        // LIMIT: the engine has at most `in_flight` commits under way; the rest is slack for retries.
+        let (requests, inbox) = crossbeam_channel::bounded(8);
+        let writer = WriterThread {
+            file: file_id(&options.file()),
+            options: Arc::clone(options),
+            stream: claim.stream.clone(),
+            lane: claim.lane,
+            epoch: taken.epoch,
+            highest_sent: taken.number,
+            checkpoint: taken.checkpoint.clone(),
+            connection: Some(connection),
+            open: false,
+            failed_commit: None,
+            trimmed: None,
+        };
+        thread::Builder::new()
+            .name(format!("sqlite-lane-{}", claim.lane))
+            .spawn(move || writer.run(&inbox))
+            .map_err(|error| Error::transient("cannot start the thread of a lane").because(error))?;
+        Ok(Self { requests })
+    }
+
+    fn request(&self, request: impl FnOnce(Answer) -> Request) -> Fut<'static, ()> {
+        let (answer, wait) = oneshot::channel();
+        let gone = || Error::bug("cannot write to a lane: its thread has ended");
+        // The channel has room for more commits than may be under way, so it is full only if driftless has a bug.
+        match self.requests.try_send(request(answer)) {
+            Ok(()) => Box::pin(async move { wait.await.unwrap_or_else(|_| Err(gone())) }),
+            Err(error) if error.is_full() => {
+                Box::pin(async { Err(Error::bug("cannot write to a lane: more commits are under way than allowed")) })
+            }
+            Err(_) => Box::pin(async move { Err(gone()) }),
+        }
+    }
+}
+
+impl Writer for SqliteWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+        self.request(|answer| Request::Stage(Arc::clone(changes), answer))
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        self.request(|answer| Request::Commit(commit, answer))
+    }
+}
+
+/// The thread's side of a lane's writer.
+struct WriterThread {
+    options: Arc<Options>,
+    stream: StreamId,
+    lane: u16,
+    epoch: u64,
+    /// The highest commit number that this writer was given.
+    highest_sent: u64,
+    /// The lane's checkpoint, as stored in the file. A commit writes only the positions that have advanced.
+    checkpoint: Checkpoint,
+    connection: Option<Connection>,
+    file: Option<FileId>,
+    /// Whether a transaction with staged changes is open.
+    open: bool,
+    /// The number of the last failed commit. The engine must retry it before any later commit.
+    failed_commit: Option<u64>,
+    trimmed: Option<Instant>,
+}
+
+impl WriterThread {
+    fn run(mut self, inbox: &Receiver<Request>) {
+        // Dropping the connection at the end rolls back what is still open.
+        for request in inbox {
+            // Sending the answer fails only if the lane was stopped. Then no caller waits for it.
+            match request {
+                Request::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
+                Request::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
+            }
+        }
+    }
+
+    fn stage(&mut self, changes: &Changes) -> Result<()> {
+        let staged = self.open;
+        let result = self.ensure_connection().and_then(|()| {
+            if !self.open {
+                self.execute("begin immediate")?;
+                self.open = true;
+                record::still_ours(self.connected()?, &self.stream, self.lane, self.epoch)?;
+            }
+            self.apply(changes)
+        });
+        result.map_err(|error| self.undo(staged, error))
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<()> {
+        if let Some(broken) = self.failed_commit.filter(|&broken| broken != commit.number) {
+            return Err(Error::transient(format!(
+                "cannot apply commit {} on lane {} of stream {}: commit {broken} has not been applied yet",
+                commit.number, self.lane, self.stream
+            )));
+        }
+        let staged = self.open;
+        self.highest_sent = self.highest_sent.max(commit.number);
+        match self.ensure_connection().and_then(|()| self.try_commit(commit)) {
+            Ok(()) => {
+                self.open = false;
+                self.failed_commit = None;
+                self.checkpoint.retain(|partition| !commit.forget.contains(partition));
+                self.checkpoint.merge(&commit.upto);
+                Ok(())
+            }
+            Err(error) => {
+                let error = self.undo(staged, error);
+                if error.fault() == Fault::Transient {
+                    self.failed_commit = Some(commit.number);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn try_commit(&mut self, commit: &Commit) -> Result<()> {
+        if !self.open {
+            self.execute("begin immediate")?;
+        }
+        let connection = self.connected()?;
+        let state =
+            record::raise_number(connection, &self.stream, self.lane, self.epoch, commit.number, self.highest_sent)?;
+        if state == CommitState::Landed {
+            return self.execute("rollback");
+        }
+        self.apply(&commit.changes)?;
+        for partition in &commit.forget {
+            record::forget(connection, &self.stream, self.lane, partition)?;
+        }
+        for (partition, position) in commit.upto.iter() {
+            let is_known = self.checkpoint.names(partition) && !commit.forget.contains(partition);
+            if !is_known || self.checkpoint.get(partition) < position {
+                record::move_to(connection, &self.stream, self.lane, partition, position)?;
+            }
+        }
+        let trimmed = self.trim()?;
+        if !commit.changes.is_empty() {
+            failpoint::reach("sqlite-commit-open");
+        }
+        self.execute("commit")?;
+        self.trimmed = trimmed;
+        Ok(())
+    }
+
+    /// Rolls back the open transaction, and returns the error for the caller. If changes were `staged`, they are lost,
+    /// and a transient error becomes [`Fault::StageLost`].
+    fn undo(&mut self, staged: bool, error: Error) -> Error {
+        self.open = false;
+        if self.connection.as_ref().is_some_and(|connection| !connection.is_autocommit())
+            && self.execute("rollback").is_err()
+        {
+            self.connection = None;
+        }
+        if staged && error.fault() == Fault::Transient {
+            return Error::new(Fault::StageLost, "cannot keep a transaction open").because(error);
+        }
+        error
+    }
+
+    /// Opens a new connection if there is none, or if the file at the path was replaced. Fails if there is no file, or
+    /// if changes were staged in the replaced file.
+    fn ensure_connection(&mut self) -> Result<()> {
+        let path = self.options.file();
+        let file = file_id(&path);
+        if file.is_none() || file != self.file {
+            self.connection = None;
+            if std::mem::take(&mut self.open) {
+                let what = "cannot keep a transaction open: the destination's file was replaced";
+                return Err(Error::new(Fault::StageLost, what));
+            }
+        }
+        if file.is_none() {
+            return Err(Error::transient(format!("cannot write to {}: the file is gone", path.display())));
+        }
+        if self.connection.is_none() {
+            self.connection = Some(connect(&self.options, "open the destination again")?);
+            self.file = file;
+        }
+        Ok(())
+    }
+
+    fn connected(&self) -> Result<&Connection> {
+        self.connection.as_ref().ok_or_else(|| Error::bug("cannot write to a lane: it has no connection"))
+    }
+
+    fn execute(&self, sql: &str) -> Result<()> {
+        let attempt = format!("run `{sql}` on lane {} of stream {}", self.lane, self.stream);
+        self.connected()?.execute_batch(sql).map_err(|error| fault(&attempt, error))
+    }
+
+    fn apply(&self, changes: &Changes) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let failed = |error| fault("write changes", error);
+        let connection = self.connected()?;
+        let now = now();
+        let created = time::format(now);
+        let nanos = i64::try_from(now).unwrap_or(i64::MAX);
+        let events = !self.options.events_off;
+        for op in [Op::Clear, Op::Delete, Op::Put, Op::Patch] {
+            let mut rows: Vec<u32> =
+                (0..).zip(changes.iter()).filter(|(_, row)| row.op == op).map(|(at, _)| at).collect();
+            changes.sort_by_key(&mut rows);
+            for row in rows.into_iter().map(|at| changes.row(at as usize)) {
+                match op {
+                    Op::Clear => clear(connection, events, &created, nanos).map_err(failed)?,
+                    Op::Delete => delete(connection, row.key, events, &created, nanos).map_err(failed)?,
+                    Op::Put => put(connection, row.key, &Body::decode(row.body)?, events, &created).map_err(failed)?,
+                    Op::Patch => return Err(Error::bug("cannot write changes: SQLite takes whole rows, not patches")),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes up to [`TRIM_ROWS`] old events, every few seconds. Returns the new value for `trimmed`, which the caller
+    /// stores only after the transaction has committed.
+    fn trim(&self) -> Result<Option<Instant>> {
+        if self.trimmed.is_some_and(|last| last.elapsed() < TRIM_EVERY) {
+            return Ok(self.trimmed);
+        }
+        let before = time::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
+        let sql = "delete from events where id in (select id from events where created < ?1 \
+                   and id < (select max(id) from events) order by created limit ?2)";
+        let removed = record::execute(self.connected()?, "remove old events", sql, params![before, TRIM_ROWS])?;
+        // If the step removed as many events as it may, more are left: the next commit continues.
+        Ok((removed < TRIM_ROWS as usize).then(Instant::now))
+    }
+}
+
+const EVENT: &str = "insert into events (type, created, kv_key, kv_modified, kv_expires, kv_value, kv_revision) \
+                     values (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+
+fn put(connection: &Connection, key: &[u8], body: &Body<'_>, events: bool, created: &str) -> rusqlite::Result<()> {
+    let Body { modified, expires, value, revision } = *body;
+    let [modified, expires, value, revision] = [modified, expires, value, revision].map(ToSqlOutput::Borrowed);
+    connection
+        .prepare_cached(
+            "insert into kv (key, modified, expires, value, revision) values (?1, ?2, ?3, ?4, ?5) on conflict (key) do update \
+             set modified = excluded.modified, expires = excluded.expires, value = excluded.value, revision = excluded.revision",
+        )?
+        .execute(params![Key(key), modified, expires, value, revision])?;
+    if events {
+        let mut event = connection.prepare_cached(EVENT)?;
+        event.execute(params!["1", created, Key(key), modified, expires, value, revision])?;
+    }
+    Ok(())
+}
+
+fn delete(connection: &Connection, key: &[u8], events: bool, created: &str, nanos: i64) -> rusqlite::Result<()> {
+    let there = connection.prepare_cached("delete from kv where key = ?1")?.execute([Key(key)])?;
+    if events && there > 0 {
+        connection.prepare_cached(EVENT)?.execute(params!["2", created, Key(key), nanos, Null, Null, ""])?;
+    }
+    Ok(())
+}
+
+fn clear(connection: &Connection, events: bool, created: &str, nanos: i64) -> rusqlite::Result<()> {
+    if events {
+        connection.execute(
+            "insert into events (type, created, kv_key, kv_modified, kv_expires, kv_value, kv_revision) \
+             select '2', ?1, key, ?2, null, null, '' from kv",
+            params![created, nanos],
+        )?;
+    }
+    connection.execute("delete from kv", [])?;
+    Ok(())
+}
+
+/// Returns the time of the wall clock, in nanoseconds since the Unix epoch.
+pub(super) fn now() -> i128 {
+    match SystemTime::now().duration_since(UNIX_EPOCH) {
+        Ok(since) => since.as_nanos().cast_signed(),
+        Err(before) => -before.duration().as_nanos().cast_signed(),
+    }
+}

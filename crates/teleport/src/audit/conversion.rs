@@ -1,0 +1,119 @@
+//! Converts audit events between two backends, and compares them. Pure: the caller passes the time.
+//!
+//! The key of a converted row is a *pair* of keys. It consists of the length of the destination's key (u32,
+//! big-endian), the destination's key, and the source's key. The row's body is in the destination's encoding. If the
+//! event is skipped, the destination's key is empty, and the body is one byte that gives the reason. Pairs exist only
+//! in memory: the journal stores the source's own rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Draft, Edit, Micros, Op, Row};
+
+/// The reasons to skip an event. The converted row of a skipped event has one of these bytes as its body.
+const EXPIRED: u8 = b'x';
+const TOO_LARGE: u8 = b'l';
+const MALFORMED: u8 = b'm';
+
+/// Converts the events of one backend to another.
+pub struct Conversion {
+    /// Reads the source's rows.
+    pub source: Arc<dyn Events>,
+    /// Reads and writes the destination's rows.
+    pub sink: Arc<dyn Events>,
+    /// How long the destination keeps an event. Set only if the destination stores an expiry time with each event.
+    pub retention: Option<Duration>,
+}
+
+/// Splits the key of a converted row into the destination's key and the source's key.
+pub fn split(pair: &[u8]) -> (&[u8], &[u8]) {
+    let keys =
+        pair.split_first_chunk().and_then(|(len, rest)| rest.split_at_checked(u32::from_be_bytes(*len) as usize));
+    keys.expect("a converted row must have a pair of keys")
+}
+
+fn pair(sink: &[u8], source: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(sink.len()).expect("a key must be shorter than 4 GiB");
+    [&len.to_be_bytes(), sink, source].concat()
+}
+
+/// Returns why the event in a converted row is skipped; `None` if it is not skipped.
+fn skipped(row: Row<'_>) -> Option<u8> {
+    row.body.first().copied().filter(|_| split(row.key).0.is_empty())
+}
+
+impl Conversion {
+    /// Converts a change of the source. Keeps only puts of events. Leaves out deletes, because each side expires events
+    /// by its own retention period. Teleport never changes an event.
+    ///
+    /// # Errors
+    /// None in practice: a malformed event is left out, so that it cannot stop the stream.
+    pub fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
+        if row.op != Op::Put || row.table.name != self.source.table().name {
+            return Ok(Edit::LeaveOut);
+        }
+        let (key, body) = self.convert(row, now).unwrap_or_else(|why| (Vec::new(), vec![why]));
+        draft.key(&pair(&key, row.key));
+        draft.body(|out| {
+            out.extend_from_slice(&body);
+            Ok(true)
+        })?;
+        Ok(Edit::Draft)
+    }
+
+    /// Returns the key and the body of an event in the destination, or why the destination does not get it.
+    fn convert(&self, row: Row<'_>, now: Micros) -> Result<(Vec<u8>, Vec<u8>), u8> {
+        let mut event = self.source.decode(row).ok_or(MALFORMED)?;
+        let retention = self.retention.map(|period| Micros::try_from(period.as_micros()).unwrap_or(Micros::MAX));
+        event.expires = event.expires.or(retention.map(|period| event.created.saturating_add(period)));
+        if event.expires.is_some_and(|at| at <= now) {
+            return Err(EXPIRED);
+        }
+        self.sink.encode(&event).map_err(|why| if why == LeftOut::TooLarge { TOO_LARGE } else { MALFORMED })
+    }
+}
+
+/// The rows passed to these methods are already converted, by [`Conversion::edit`].
+impl Converter for Conversion {
+    driftless_core::without!(identity_key, identity, heartbeats, parse_heartbeat);
+
+    fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
+        Ok(match (self.left_out(row)?, skipped(row)) {
+            (Some(why), _) => Verdict::LeaveOut(why),
+            (None, Some(_)) => Verdict::Delete,
+            (None, None) => Verdict::AsIs,
+        })
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        Err(Error::bug("cannot complete a partial row: only whole audit events are converted"))
+    }
+
+    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+        if source.body == sink.body {
+            return Ok(true);
+        }
+        let key = split(source.key).0;
+        let wanted = self.sink.decode(Row { table: self.sink.table(), key, ..source });
+        Ok(wanted.zip(self.sink.decode(Row { key, ..sink })).is_some_and(|(wanted, found)| wanted.is_same(&found)))
+    }
+
+    fn expired(&self, row: Row<'_>, from_sink: bool, _: Micros) -> Result<bool> {
+        Ok(!from_sink && skipped(row).is_some())
+    }
+
+    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
+        Ok(match skipped(row) {
+            Some(TOO_LARGE) => Some(LeftOut::TooLarge),
+            Some(MALFORMED) => Some(LeftOut::Malformed),
+            _ => None,
+        })
+    }
+
+    /// Always true: every event expires when its retention period ends.
+    fn expires(&self, _: Row<'_>, _: bool) -> Result<bool> {
+        Ok(true)
+    }
+}

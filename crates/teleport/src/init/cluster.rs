@@ -1,0 +1,85 @@
+//! Finds the three backends of a cluster in its `teleport.yaml`, with Teleport's defaults for missing keys.
+
+use driftless_core::error::{Error, Result};
+use driftless_core::yaml::tree::{self, shown};
+
+use crate::init::keys::Keys;
+use crate::init::store::{Part, Store};
+use crate::init::uri::Uri;
+use crate::init::{Input, helm};
+
+/// The stores of a cluster.
+pub(super) struct Cluster {
+    pub(super) state: Store,
+    /// The stores of audit events. Teleport writes each event to all of them, but searches only the first.
+    pub(super) audit: Vec<Store>,
+    pub(super) recordings: Store,
+    /// The AWS region in `storage:`.
+    pub(super) region: Option<String>,
+}
+
+impl Cluster {
+    /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
+    pub(super) fn parse(file: &str, text: &str, format: Option<Input>) -> Result<Self> {
+        let top = Keys::of(&tree::parse(file, text)?.value).unwrap_or_default();
+        let has = |keys: &[&str]| keys.iter().any(|key| top.has(key));
+        let (is_config, is_values) = (has(&["teleport", "auth_service"]), has(&["chartMode", "clusterName", "auth"]));
+        let cluster = match format {
+            Some(Input::TeleportConfig) | None if is_config => auth_server(&top),
+            Some(Input::HelmValues) | None if is_values => helm::cluster(&top),
+            _ if is_config => Err(Error::config("the file is a teleport.yaml; pass it with `--teleport-config`")),
+            _ if is_values => Err(Error::config("the file holds Helm values; pass it with `--helm-values`")),
+            _ => Err(Error::config("the file is neither a teleport.yaml nor the values of the chart teleport-cluster")),
+        };
+        cluster.map_err(|error| error.during(format!("read {file}")))
+    }
+
+    /// Returns the default stores of an auth server whose `data_dir` is `folder`.
+    pub(super) fn in_folder(folder: &str) -> Self {
+        let folder = folder.trim_end_matches('/');
+        Self {
+            state: Store::Sqlite(Keys::default().set_text("path", format!("{folder}/backend"))),
+            audit: vec![Store::Objects(Uri::of_folder(&format!("{folder}/log")))],
+            recordings: Store::Objects(Uri::of_folder(&format!("{folder}/log/records"))),
+            region: None,
+        }
+    }
+
+    /// Reads the section `teleport:`. The argument `storage` provides defaults for the keys of `teleport.storage`.
+    pub(super) fn read(teleport: &Keys, storage: Keys) -> Result<Self> {
+        let data_dir = teleport.text("data_dir")?.unwrap_or_else(|| "/var/lib/teleport".to_owned());
+        if !data_dir.starts_with('/') {
+            return Err(Error::config("`data_dir` must be an absolute path, so that driftless finds the same folder"));
+        }
+        let (defaults, storage) = (Self::in_folder(&data_dir), storage.merge(teleport.section("storage")?));
+        let store = |part, key: &str, text: &str| {
+            Store::parse(part, text, &storage).map_err(|error| error.about(format!("`{key}`")))
+        };
+        let state = match (storage.text("type")?.as_deref(), defaults.state) {
+            (Some("sqlite" | "dir"), Store::Sqlite(keys)) => Store::Sqlite(keys.merge(storage.clone())),
+            (Some("dynamodb"), _) => Store::DynamoDb(storage.clone()),
+            (Some("postgresql" | "postgres"), _) => Store::Postgres(storage.clone()),
+            (Some("etcd"), _) => Store::Etcd(storage.clone()),
+            (Some(other), _) => Store::Unsupported(shown(other).to_owned()),
+            (None, default) => default,
+        };
+        let uris = storage.texts("audit_events_uri")?;
+        let audit = uris.iter().map(|uri| store(Part::Audit, "audit_events_uri", uri)).collect::<Result<Vec<_>>>()?;
+        let recordings = match storage.text("audit_sessions_uri")? {
+            Some(uri) => store(Part::Recordings, "audit_sessions_uri", &uri)?,
+            None => defaults.recordings,
+        };
+        let audit = if audit.is_empty() { defaults.audit } else { audit };
+        Ok(Self { state, audit, recordings, region: storage.text("region")? })
+    }
+}
+
+/// Reads a `teleport.yaml`. Fails for the file of an agent or a proxy, which names no backend of the cluster.
+fn auth_server(top: &Keys) -> Result<Cluster> {
+    let auth = top.section("auth_service")?;
+    let is_off = auth.get("enabled").is_none() || matches!(auth.str("enabled"), Some("no" | "false" | "off"));
+    if auth.has("enabled") && is_off {
+        return Err(Error::config("`auth_service` is not enabled; use the teleport.yaml of an auth server"));
+    }
+    Cluster::read(&top.section("teleport")?, Keys::default())
+}

@@ -1,0 +1,205 @@
+//! Gives each store of a cluster a destination. If a store gets none, the plan says why and what to do.
+//!
+//! The option for one backend, such as `--to-audit`, has priority. `--to` provides the other destinations.
+
+use driftless_core::error::{Error, Result};
+
+use crate::init::cluster::Cluster;
+use crate::init::keys::Keys;
+use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
+use crate::init::{Request, region};
+
+/// The value of `--to`.
+pub(super) enum To {
+    Region(String),
+    /// The standby cluster, or a folder with the layout of a `data_dir`.
+    Cluster(Box<Cluster>),
+}
+
+/// The pipelines of the new configuration. There is at least one.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) pipelines: Vec<Pipeline>,
+    /// One sentence for each store that no pipeline copies.
+    pub(super) not_copied: Vec<String>,
+    /// The value of `--to`, if it is a region.
+    region: Option<String>,
+}
+
+pub(super) struct Pipeline {
+    pub(super) name: String,
+    pub(super) part: Part,
+    /// The value of `layout` on both sides.
+    pub(super) layout: &'static str,
+    pub(super) src: Store,
+    pub(super) dst: Store,
+    /// Settings that the operator must look at.
+    pub(super) notes: Vec<String>,
+}
+
+impl Pipeline {
+    /// Whether the source is a DynamoDB table of audit events. Teleport does not turn on DynamoDB Streams for it.
+    pub(super) fn needs_stream(&self) -> bool {
+        self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
+    }
+}
+
+impl Plan {
+    pub(super) fn new(cluster: &Cluster, to: Option<&To>, request: &Request<'_>) -> Result<Self> {
+        let (region, standby) = match to {
+            Some(To::Region(region)) if cluster.region.as_ref() == Some(region) => {
+                return Err(Error::config("cannot use `--to`: the cluster is in that region; name another one"));
+            }
+            Some(To::Region(region)) => (Some(region.clone()), None),
+            Some(To::Cluster(standby)) => (None, Some(standby)),
+            None => (None, None),
+        };
+        let default_region = region.as_ref().or(standby.and_then(|standby| standby.region.as_ref()));
+        let storage = Keys::default().set_text("region", default_region.cloned().unwrap_or_default());
+        let option = |part, uri: &str| from_option(part, uri, &storage);
+        let mut plan = Self { region, ..Self::default() };
+
+        let state = request.to_state.map(|uri| option(Part::State, uri)).transpose()?;
+        let state = state.map(|dst| inherit(dst, &cluster.state)).or(standby.map(|standby| standby.state.clone()));
+        plan.add("state", Part::State, "teleport", &cluster.state, state);
+
+        let audit = request.to_audit.iter().map(|uri| option(Part::Audit, uri)).collect::<Result<_>>()?;
+        plan.add_audit(&cluster.audit, audit, standby.map(|standby| standby.audit.clone()).unwrap_or_default())?;
+
+        let recordings = request.to_recordings.map(|uri| option(Part::Recordings, uri)).transpose()?;
+        let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
+        plan.add("recordings", Part::Recordings, "recordings", &cluster.recordings, recordings);
+
+        if plan.pipelines.is_empty() {
+            return Err(Error::config(format!("cannot write a configuration: {}", plan.not_copied.join("; "))));
+        }
+        Ok(plan)
+    }
+
+    fn add_audit(&mut self, sources: &[Store], mut options: Vec<Store>, mut standby: Vec<Store>) -> Result<()> {
+        let mut chosen = vec![None; sources.len()];
+        assign(sources, &mut options, &mut chosen, inherit);
+        if let Some(unused) = options.first() {
+            let name = unused.name();
+            return Err(Error::config(format!(
+                "cannot use `--to-audit`: the cluster has no further audit store to copy to {name}; {AUDIT_ROUTES}"
+            )));
+        }
+        assign(sources, &mut standby, &mut chosen, |dst, _| dst);
+        // Also number the stores without a destination, so that adding a destination later renames no pipeline.
+        let mut number = 0;
+        for (src, dst) in sources.iter().zip(chosen) {
+            number += usize::from(!matches!(src, Store::Unsupported(_)));
+            let name = if number == 1 { "audit".to_owned() } else { format!("audit-{number}") };
+            match src {
+                Store::Athena { .. } => self.add_athena(&name, src, dst.as_ref()),
+                Store::Objects(_) => self.add(&name, Part::Audit, "audit_log", src, dst),
+                _ => self.add(&name, Part::Audit, "audit", src, dst),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds one pipeline for each of Athena's two locations in S3.
+    fn add_athena(&mut self, name: &str, src: &Store, dst: Option<&Store>) {
+        let locations = |store: Option<&Store>| match store {
+            Some(Store::Athena { events, large_events }) => [Some(events.clone()), large_events.clone()],
+            _ => [None, None],
+        };
+        let is_first = self.pipelines.iter().all(|pipeline| pipeline.layout != "raw");
+        let large = format!("{}-large-events", if is_first { "audit" } else { name });
+        let pairs = locations(Some(src)).into_iter().zip(locations(dst));
+        for ((name, layout), (src, dst)) in [(name, "athena"), (&large, "raw")].into_iter().zip(pairs) {
+            if let Some(src) = src {
+                self.add(name, Part::Audit, layout, &Store::Objects(src), dst.map(Store::Objects));
+            }
+        }
+        self.not_copied.push(
+            "not copied: Athena's topic, queue, Glue table and consumer lock, because they belong to one region; \
+             create a topic, a queue and a Glue table for the standby"
+                .to_owned(),
+        );
+    }
+
+    /// Adds a pipeline, or the reason why there is none. Without a `dst`, derives one from the region.
+    fn add(&mut self, name: &str, part: Part, layout: &'static str, src: &Store, dst: Option<Store>) {
+        let what = match layout {
+            "athena" => "Athena's `locationS3`".to_owned(),
+            "raw" => "Athena's `largeEventsS3`".to_owned(),
+            _ => format!("{part} in {}", src.name()),
+        };
+        if let Store::Unsupported(kind) = src {
+            let why = if kind == "stdout" { "Teleport only prints them" } else { "driftless cannot read that store" };
+            return self.not_copied.push(format!("not copied: {what}, because {why}"));
+        }
+        let mut notes = Vec::new();
+        let dst = match (dst, &self.region) {
+            (Some(Store::Unsupported(_)), _) => Err("driftless cannot write to the standby's store"),
+            (Some(dst), _) if dst.address() == src.address() => Err("the destination is the source itself"),
+            (Some(dst), _) => Ok(dst),
+            (None, Some(region)) => region::derive(src, region, &mut notes),
+            (None, None) => Err("you named no destination that can hold this data"),
+        };
+        match dst {
+            Ok(dst) => {
+                self.pipelines.push(Pipeline { name: name.to_owned(), part, layout, src: src.clone(), dst, notes })
+            }
+            Err(why) => {
+                let (option, forms) = (part.option(), forms(layout));
+                self.not_copied.push(format!("not copied: {what}, because {why}; add `{option}` with {forms}"));
+            }
+        }
+    }
+}
+
+const AUDIT_ROUTES: &str =
+    "driftless copies DynamoDB or PostgreSQL into either of these, log files into a folder, and Athena into Athena";
+
+/// Returns the kinds of URI that a destination of this layout may have, for messages.
+fn forms(layout: &str) -> &'static str {
+    match layout {
+        "teleport" => "dynamodb://, postgresql://, etcd:// or sqlite://",
+        "audit" => "dynamodb:// or postgresql://",
+        "audit_log" => "file://",
+        "athena" | "raw" => "an athena:// URI that has this parameter",
+        _ => "s3://, gs://, azblob:// or file://",
+    }
+}
+
+/// Reads the value of `--to-state`, `--to-audit` or `--to-recordings`.
+fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
+    let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
+        (Store::Unsupported(_), Part::State) => {
+            Err(Error::config(format!("the URI must begin with {}", forms("teleport"))))
+        }
+        (Store::Unsupported(_), Part::Recordings) => {
+            Err(Error::config(format!("the URI must begin with {}", forms("recordings"))))
+        }
+        (Store::Unsupported(_), Part::Audit) => Err(Error::config(AUDIT_ROUTES)),
+        (store, _) => Ok(store),
+    });
+    store.map_err(|error| error.during(format!("read `{}`", part.option())))
+}
+
+/// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.
+fn inherit(dst: Store, src: &Store) -> Store {
+    let (Store::DynamoDb(src) | Store::Postgres(src)) = src else { return dst };
+    let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
+    match dst {
+        Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
+        Store::Postgres(keys) => Store::Postgres(inherited.merge(keys)),
+        other => other,
+    }
+}
+
+/// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
+/// `sources`. Prefers a destination of the same type as the source.
+fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
+    let is_table = |store: &Store| matches!(store, Store::DynamoDb(_) | Store::Postgres(_));
+    for may_convert in [false, true] {
+        for (src, chosen) in sources.iter().zip(chosen.iter_mut()).filter(|(_, chosen)| chosen.is_none()) {
+            let fits = |dst: &Store| dst.name() == src.name() || (may_convert && is_table(src) && is_table(dst));
+            *chosen = free.iter().position(fits).map(|index| adapt(free.remove(index), src));
+        }
+    }
+}

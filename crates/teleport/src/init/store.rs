@@ -1,0 +1,166 @@
+//! A store that holds one backend of a cluster, and how a URI names it.
+
+use std::fmt;
+
+use driftless_core::error::{Error, Result};
+
+use crate::init::keys::Keys;
+use crate::init::uri::{Uri, decode};
+
+/// The keys of `storage:` that say how to create a DynamoDB table.
+pub(super) const NEW_TABLE: &[&str] = &[
+    "billing_mode",
+    "read_capacity_units",
+    "write_capacity_units",
+    "continuous_backups",
+    "auto_scaling",
+    "read_min_capacity",
+    "read_max_capacity",
+    "read_target_value",
+    "write_min_capacity",
+    "write_max_capacity",
+    "write_target_value",
+];
+
+/// The key that says how long Teleport keeps audit events.
+pub(super) const RETENTION: &str = "audit_retention_period";
+
+/// One of the three backends of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    State,
+    Audit,
+    Recordings,
+}
+
+impl Part {
+    /// Returns the option that names the destination of this backend.
+    pub(super) fn option(self) -> &'static str {
+        match self {
+            Self::State => "--to-state",
+            Self::Audit => "--to-audit",
+            Self::Recordings => "--to-recordings",
+        }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::State => "the cluster state",
+            Self::Audit => "the audit events",
+            Self::Recordings => "the recordings",
+        })
+    }
+}
+
+/// A store. A database is described by the same YAML keys as in Teleport's `storage:`.
+#[derive(Clone)]
+pub(super) enum Store {
+    DynamoDb(Keys),
+    Postgres(Keys),
+    Etcd(Keys),
+    Sqlite(Keys),
+    /// A bucket or a folder.
+    Objects(Uri),
+    Athena {
+        events: Uri,
+        large_events: Option<Uri>,
+    },
+    /// A store that driftless cannot copy, with its type or scheme.
+    Unsupported(String),
+}
+
+impl Store {
+    /// Reads the URI of a store for `part`. `storage` provides the region and other keys that the URI lacks.
+    pub(super) fn parse(part: Part, text: &str, storage: &Keys) -> Result<Self> {
+        let uri = Uri::parse(text)?;
+        let parameters = uri.parameters();
+        Ok(match (part, uri.scheme.as_str()) {
+            (_, "dynamodb" | "etcd" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
+                return Err(Error::config("the URI names no table, host or bucket after `://`"));
+            }
+            (_, "file" | "sqlite") if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) => {
+                return Err(Error::config(
+                    "the URI must have three slashes before the folder, as in file:///mnt/standby",
+                ));
+            }
+            (Part::State | Part::Audit, "dynamodb") => {
+                let shared = storage.only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());
+                Self::DynamoDb(shared.merge(parameters).set_text("table_name", uri.host))
+            }
+            (Part::State | Part::Audit, "postgresql" | "postgres") => postgres(uri),
+            (Part::State, "sqlite") => Self::Sqlite(Keys::default().set_text("path", decode(&uri.path))),
+            (Part::State, "etcd") => {
+                let prefix = if uri.path.is_empty() { "/teleport".to_owned() } else { decode(&uri.path) };
+                Self::Etcd(parameters.set_texts("peers", uri.host.split(',').map(decode)).set_text("prefix", prefix))
+            }
+            (Part::Audit, "athena") => {
+                let region = parameters.str("region").or(storage.str("region"));
+                let bucket = |key| parameters.str(key).map(|text| Uri::parse(text).map(|uri| with_region(uri, region)));
+                let events = bucket("locationS3").ok_or_else(|| Error::config("it lacks `locationS3`"))??;
+                Self::Athena { events, large_events: bucket("largeEventsS3").transpose()? }
+            }
+            (Part::Audit, "file") | (Part::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
+                Self::Objects(with_region(uri, storage.str("region")))
+            }
+            (Part::Audit, "s3") => Self::Athena { events: with_region(uri, storage.str("region")), large_events: None },
+            _ => Self::Unsupported(uri.scheme),
+        })
+    }
+
+    /// Returns the name of the store's type, for messages.
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::DynamoDb(_) => "DynamoDB",
+            Self::Postgres(_) => "PostgreSQL",
+            Self::Etcd(_) => "etcd",
+            Self::Sqlite(_) => "SQLite",
+            Self::Objects(uri) => match uri.scheme.as_str() {
+                "file" => "a folder",
+                "s3" => "S3",
+                "gs" => "Google Cloud Storage",
+                _ => "Azure Blob Storage",
+            },
+            Self::Athena { .. } => "Athena",
+            Self::Unsupported(name) => name,
+        }
+    }
+
+    /// Returns the type of store, and the values that distinguish it from other stores of that type.
+    pub(super) fn address(&self) -> (&str, Vec<String>) {
+        let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
+            names.iter().flat_map(|name| keys.texts(name).unwrap_or_default()).collect()
+        };
+        let address = match self {
+            Self::DynamoDb(keys) | Self::Postgres(keys) | Self::Etcd(keys) | Self::Sqlite(keys) => {
+                let names = ["table_name", "region", "endpoint", "profile", "role_arn", "access_key"];
+                values(keys, &[&names[..], &["conn_string", "peers", "prefix", "path"]].concat())
+            }
+            // The name of a bucket is the same in all regions.
+            Self::Objects(uri) | Self::Athena { events: uri, .. } => {
+                let place = format!("{}{}#{}", uri.host, uri.path.trim_end_matches('/'), uri.fragment);
+                [vec![place], values(&uri.parameters(), &["endpoint", "path"])].concat()
+            }
+            Self::Unsupported(_) => Vec::new(),
+        };
+        (self.name(), address)
+    }
+}
+
+/// Reads a PostgreSQL URI. Teleport's own options are in its fragment, which libpq does not understand.
+fn postgres(mut uri: Uri) -> Store {
+    let mut keys = uri.options();
+    if keys.str("disable_cleanup") == Some("true") {
+        keys = keys.set_text(RETENTION, "0s");
+    } else if let Some(period) = keys.get("retention_period").cloned() {
+        keys = keys.set(RETENTION, period);
+    }
+    uri.fragment.clear();
+    Store::Postgres(keys.set_text("conn_string", uri.to_string()))
+}
+
+/// Adds the region to an S3 URI that has none.
+fn with_region(uri: Uri, region: Option<&str>) -> Uri {
+    if uri.scheme == "s3" && uri.parameters().get("region").is_none() { uri.with("region", region) } else { uri }
+}

@@ -1,0 +1,188 @@
+//! Writes a plan as a configuration with comments.
+//!
+//! No input can change the structure of the file: keys come from fixed lists, values are quoted, `${` is escaped, and
+//! comments lose their line breaks.
+
+use driftless_core::model::is_loopback;
+use driftless_core::yaml::tree::{Node, Value};
+use driftless_core::yaml::write::{is_unprintable, line};
+
+use crate::init::keys::Keys;
+use crate::init::plan::{Pipeline, Plan};
+use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
+use crate::init::{Request, Written};
+
+/// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
+const DYNAMODB: &[&str] = &[
+    "table_name",
+    "region",
+    "endpoint",
+    "streams_endpoint",
+    "insecure",
+    "profile",
+    "role_arn",
+    "access_key",
+    "secret_key",
+];
+const POSTGRES: &[&str] = &["conn_string", "change_feed_conn_string", "auth_mode"];
+const SQLITE: &[&str] = &["path", "busy_timeout", "events_off"];
+const ETCD: &[&str] = &[
+    "peers",
+    "prefix",
+    "tls_ca_file",
+    "tls_cert_file",
+    "tls_key_file",
+    "username",
+    "password_file",
+    "insecure",
+    "dial_timeout",
+    "etcd_max_client_msg_size_bytes",
+];
+
+/// LIMIT: characters in a line of a comment, so that it fits on a screen.
+const WIDTH: usize = 110;
+
+const NO_STREAM: &str = "`run` needs a stream on the source table, which Teleport does not turn on; if `check` finds \
+                         none, add `manage: { stream: true }` to this pipeline, as `--enable-streams` does";
+
+/// Returns the configuration, and its warnings.
+pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool) -> Written {
+    let mut warnings = plan.not_copied.clone();
+    let mut text = comment("", &format!("Written by `driftless init` from {}.", request.input.1.display()));
+    text.extend(warnings.iter().map(|warning| format!("#\n{}", comment("", warning))));
+    // The packaged service has its configuration in /etc, and may write only to /var/lib/driftless.
+    let is_service = request.output.is_some_and(|file| file.starts_with("/etc"));
+    text += "\n# Journals and local state. A path is relative to this file. Under systemd, use /var/lib/driftless.\n";
+    text += if is_service { "state_dir: /var/lib/driftless\n" } else { "state_dir: driftless-state\n" };
+    text += "\npipelines:";
+    let announcer = plan.pipelines.iter().find(|pipeline| matches!(pipeline.layout, "audit" | "audit_log"));
+    for pipeline in &plan.pipelines {
+        let Pipeline { name, part, src, dst, .. } = pipeline;
+        let mut notes = pipeline.notes.clone();
+        notes.extend([("src", src), ("dst", dst)].into_iter().flat_map(|(side, store)| advice(side, store)));
+        notes.extend((pipeline.needs_stream() && !enable_streams).then(|| NO_STREAM.to_owned()));
+        let what = if pipeline.layout == "raw" { "Athena's large events".to_owned() } else { part.to_string() };
+        text += &format!("\n  # Copies {what} from {} to {}.\n", src.name(), dst.name());
+        text.extend(notes.iter().map(|note| comment("  ", &format!("note: {note}"))));
+        text += &format!("  - name: {name}\n");
+        for (side, keys) in sides(pipeline) {
+            text += &format!("    {side}:\n");
+            text.extend(keys.iter().map(|(key, value)| format!("      {}", line(key, &literal(value)))));
+        }
+        if pipeline.needs_stream() && enable_streams {
+            text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
+        }
+        if let Some(audit) = announcer.filter(|_| *part == Part::Recordings) {
+            text += &format!("    # This audit pipeline reports new recordings.\n    announced_by: {}\n", audit.name);
+        }
+        warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
+    }
+    Written { text, pipelines: plan.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect(), warnings }
+}
+
+/// Whether the configuration would hold a password or a secret key.
+pub(super) fn has_password(plan: &Plan) -> bool {
+    let is_secret = |text: &str| {
+        let user = text.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+        text.contains("password") || user.is_some_and(|(user, _)| user.contains(':'))
+    };
+    plan.pipelines.iter().flat_map(sides).any(|(_, keys)| {
+        let mut texts = ["conn_string", "change_feed_conn_string"].into_iter().filter_map(|key| keys.str(key));
+        keys.has("secret_key") || texts.any(is_secret)
+    })
+}
+
+/// Returns the keys of `src` and `dst`.
+fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
+    [("src", &pipeline.src, &[][..]), ("dst", &pipeline.dst, NEW_TABLE)].map(|(side, store, new_table)| {
+        let retention = if pipeline.part == Part::Audit { &[RETENTION][..] } else { &[] };
+        let (backend, keys) = match store {
+            Store::DynamoDb(keys) => ("dynamodb", with_scheme(keys).only(&[DYNAMODB, new_table, retention].concat())),
+            Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, retention].concat())),
+            Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
+            Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
+            Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
+            Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
+        };
+        let keys = in_days(keys);
+        let head = Keys::default().set_text("type", backend);
+        let head = if pipeline.part == Part::State { head } else { head.set_text("layout", pipeline.layout) };
+        (side, head.merge(keys))
+    })
+}
+
+/// Adapts `endpoint` to driftless, which is stricter than Teleport. Adds `https://` if the endpoint has no scheme. Sets
+/// `insecure: true` if the endpoint is unencrypted.
+fn with_scheme(keys: &Keys) -> Keys {
+    match keys.str("endpoint") {
+        Some(host) if !host.contains("://") => keys.clone().set_text("endpoint", format!("https://{host}")),
+        _ if is_unencrypted(keys) => keys.clone().set("insecure", Value::Bool(true)),
+        _ => keys.clone(),
+    }
+}
+
+/// Converts a retention in years or months to days, as Teleport does. driftless knows neither unit. Also writes `0` as
+/// `0s`, because driftless needs a unit.
+fn in_days(keys: Keys) -> Keys {
+    if keys.str(RETENTION) == Some("0") {
+        return keys.set_text(RETENTION, "0s");
+    }
+    let days =
+        |(unit, days): (&str, u32)| keys.str(RETENTION)?.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(days);
+    match [("y", 365), ("mo", 30)].into_iter().find_map(days) {
+        Some(days) => keys.set_text(RETENTION, format!("{days}d")),
+        None => keys,
+    }
+}
+
+fn is_unencrypted(keys: &Keys) -> bool {
+    let host = keys.str("endpoint").and_then(|endpoint| endpoint.strip_prefix("http://"));
+    host.is_some_and(|host| !is_loopback(host.trim_end_matches('/')))
+}
+
+/// Returns a note for each setting of a store that driftless treats differently from Teleport.
+fn advice(side: &str, store: &Store) -> Vec<String> {
+    const NO_REGION: &str = "names no region, so driftless uses the environment's region; add `region`";
+    const FIPS: &str = "has `use_fips_endpoint` in Teleport; set `endpoint` and `streams_endpoint` to the FIPS URLs";
+    const HTTP: &str = "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
+    const CLOUD_SQL: &str = "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
+    const KEY_FILE: &str = "needs the file in `credentialsPath` on the machine that runs driftless";
+    let notes = match store {
+        Store::DynamoDb(keys) => {
+            let is_fips = keys.get("use_fips_endpoint").is_some() && keys.str("use_fips_endpoint") != Some("false");
+            vec![(keys.get("region").is_none(), NO_REGION), (is_fips, FIPS), (is_unencrypted(keys), HTTP)]
+        }
+        Store::Postgres(keys) => vec![(keys.get("gcp_connection_name").is_some(), CLOUD_SQL)],
+        Store::Objects(uri) => {
+            let has = |key| uri.parameters().get(key).is_some();
+            vec![(uri.scheme == "s3" && !has("region"), NO_REGION), (has("credentialsPath"), KEY_FILE)]
+        }
+        _ => Vec::new(),
+    };
+    notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("`{side}` {note}")).collect()
+}
+
+/// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. A map is emptied instead
+/// of escaped: no setting accepts a map, so the validation refuses the map anyway.
+fn literal(value: &Value) -> Value {
+    match value {
+        Value::Text(text) => Value::Text(text.replace("${", "$${")),
+        Value::List(nodes) => {
+            Value::List(nodes.iter().map(|node| Node { line: node.line, value: literal(&node.value) }).collect())
+        }
+        Value::Map(_) => Value::Map(Vec::new()),
+        other => other.clone(),
+    }
+}
+
+/// Returns a text as a comment, in as many lines as it needs.
+fn comment(indent: &str, text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(|c| c == ' ' || is_unprintable(c)) {
+        match lines.last_mut().filter(|line| line.len() + word.len() < WIDTH) {
+            Some(line) => line.extend([" ", word]),
+            None => lines.push(format!("{indent}# {word}")),
+        }
+    }
+    lines.join("\n") + "\n"
+}

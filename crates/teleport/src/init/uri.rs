@@ -1,0 +1,90 @@
+//! Splits the URIs of Teleport's configuration into their parts. Each part keeps its percent-encoding.
+
+use std::fmt;
+
+use driftless_core::error::{Error, Result};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use crate::init::keys::Keys;
+
+/// A URI. It may hold a password.
+#[derive(Clone, Default)]
+pub(super) struct Uri {
+    pub(super) scheme: String,
+    /// The text between `://` and the path, with user and password.
+    pub(super) host: String,
+    pub(super) path: String,
+    query: String,
+    pub(super) fragment: String,
+}
+
+impl Uri {
+    /// Reads a URI. An absolute path counts as a `file://` URI.
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        let (scheme, rest) = match text.split_once("://") {
+            Some((scheme, rest)) if !scheme.is_empty() && is_scheme(scheme) => (scheme, rest),
+            _ if text.starts_with('/') => return Ok(Self::of_folder(text)),
+            _ => {
+                return Err(Error::config(
+                    "the value must be a URI with `://`, such as dynamodb://table or s3://bucket",
+                ));
+            }
+        };
+        let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
+        if fragment.contains('@') {
+            return Err(Error::config("the URI's password seems to contain `#`; write `#` as %23"));
+        }
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let [host, path, query, fragment] = [host, path, query, fragment].map(str::to_owned);
+        Ok(Self { scheme: scheme.to_ascii_lowercase(), host, path, query, fragment })
+    }
+
+    pub(super) fn of_folder(path: &str) -> Self {
+        let path = path.split('/').map(encode).collect::<Vec<_>>().join("/");
+        Self { scheme: "file".to_owned(), path, ..Self::default() }
+    }
+
+    /// Returns the decoded parameters after the `?`.
+    pub(super) fn parameters(&self) -> Keys {
+        pairs(&self.query)
+    }
+
+    /// Returns the decoded options after the `#`.
+    pub(super) fn options(&self) -> Keys {
+        pairs(&self.fragment)
+    }
+
+    /// Sets a parameter, or removes it if `value` is `None`.
+    pub(super) fn with(mut self, name: &str, value: Option<&str>) -> Self {
+        let others = self.query.split('&').filter(|pair| !pair.is_empty() && pair.split('=').next() != Some(name));
+        let pairs = others.map(str::to_owned).chain(value.map(|value| format!("{name}={}", encode(value))));
+        self.query = pairs.collect::<Vec<_>>().join("&");
+        self
+    }
+}
+
+impl fmt::Display for Uri {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}{}", self.scheme, self.host, self.path)?;
+        let parts = [('?', &self.query), ('#', &self.fragment)];
+        parts.iter().filter(|(_, part)| !part.is_empty()).try_for_each(|(sign, part)| write!(f, "{sign}{part}"))
+    }
+}
+
+fn pairs(text: &str) -> Keys {
+    let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
+    pairs.fold(Keys::default(), |keys, (name, value)| keys.set_text(name, decode(value)))
+}
+
+/// Percent-encodes each byte that may have a meaning in a URI.
+pub(super) fn encode(text: &str) -> String {
+    const SPECIAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, SPECIAL).to_string()
+}
+
+/// Decodes percent-encoding. A `%` without two hexadecimal digits stays as it is.
+pub(super) fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}

@@ -1,0 +1,149 @@
+//! Converts rows between two backends.
+//!
+//! A row's *body* holds everything but its key, as bytes. If source and sink have the same backend, bodies are copied
+//! unchanged. Otherwise a body is first converted to an [`Item`], the form that all backends share.
+//!
+//! How a row of the source is compared with a row of the sink:
+//! - *Expiry* is compared in the coarser unit of the two sides. An expiry time is rounded up to that unit, never
+//!   dropped. Times from etcd's leases are inexact, so they may differ by some seconds (`Codec::slack`).
+//! - *Revisions* are compared if the sink can hold the source's revision unchanged. Two blank revisions are equal,
+//!   however each backend writes them.
+//! - An expired item counts as absent on either side: driftless never writes it, and deletes the sink's copy. An item
+//!   that the sink cannot hold counts as absent, too. etcd and DynamoDB cannot hold an item that is too large. etcd
+//!   also cannot hold an item with an empty value, because Teleport could not read it there.
+//!
+//! Filters run before the conversion. They leave out, rename or mask rows. To look into a backend's bodies, they use
+//! [`driftless_core::convert::Bodies`]. Pure: the caller passes the time.
+
+use std::sync::Arc;
+
+use driftless_core::convert::{AUTH_SERVERS, Codec, Converter, Heartbeat, LeftOut, Verdict, same_item};
+use driftless_core::error::Result;
+use driftless_core::model::{Item, Micros, Row};
+
+/// The key under which Teleport stores a cluster's identity, at the cluster's first start.
+const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
+
+/// LIMIT: if source and sink have the same backend, driftless assumes that the sink accepts a body of up to this many
+/// bytes, and skips the size check.
+const SMALL_BODY: usize = 64 << 10;
+
+/// The year 2191, in nanoseconds since the Unix epoch. If one side is etcd, all expiries after this time count as
+/// equal. An etcd lease lasts for at most 285 years, so etcd cannot store a more distant expiry unchanged.
+const FAR_FUTURE: i128 = 7_000_000_000_000_000_000;
+
+/// The nil UUID as text, which Teleport shows for a blank revision.
+const NIL: &[u8] = b"00000000-0000-0000-0000-000000000000";
+
+/// Converts Teleport's items between the encodings of two backends.
+pub struct Items {
+    source: Arc<dyn Codec>,
+    sink: Arc<dyn Codec>,
+    same_backend: bool,
+}
+
+impl Items {
+    /// Creates the converter. If both codecs are of the `same_backend`, it copies bodies unchanged.
+    pub fn new(source: Arc<dyn Codec>, sink: Arc<dyn Codec>, same_backend: bool) -> Self {
+        Self { source, sink, same_backend }
+    }
+}
+
+impl Converter for Items {
+    driftless_core::without!(expires);
+
+    fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict> {
+        if self.same_backend {
+            if self.source.expired(row, now)? {
+                return Ok(Verdict::Delete);
+            }
+            return Ok(self.left_out(row)?.map_or(Verdict::AsIs, Verdict::LeaveOut));
+        }
+        let item = self.source.item(row)?;
+        if item.expired(now) {
+            return Ok(Verdict::Delete);
+        }
+        if let Some(why) = self.sink.left_out(row.key, &item)? {
+            return Ok(Verdict::LeaveOut(why));
+        }
+        self.sink.encode(row, &item, now, out)?;
+        Ok(Verdict::Body)
+    }
+
+    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+        self.source.fill(older, patch, out)
+    }
+
+    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+        if self.same_backend {
+            return self.source.same(source, sink);
+        }
+        let lag = self.source.expiry_lag(source)?;
+        let (mut source, mut sink) = (self.source.item(source)?, self.sink.item(sink)?);
+        for item in [&mut source, &mut sink] {
+            if item.revision == NIL {
+                item.revision.clear();
+            }
+        }
+        let revision = self.sink.holds_revision(&source.revision);
+        let slack = self.source.slack().max(self.sink.slack());
+        if let (Some(a), Some(b)) = (source.expires, sink.expires)
+            && ((-slack..=slack + lag).contains(&(a - b)) || (slack > 0 && a.min(b) >= FAR_FUTURE))
+        {
+            sink.expires = source.expires;
+        }
+        Ok(same_item(&source, &sink, self.source.unit().max(self.sink.unit()), revision))
+    }
+
+    fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
+        if from_sink {
+            return self.sink.expired(row, now);
+        }
+        Ok(self.source.expired(row, now)? || self.left_out(row)?.is_some())
+    }
+
+    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
+        if !self.sink.may_leave_out(row) || (self.same_backend && row.body.len() <= SMALL_BODY) {
+            return Ok(None);
+        }
+        self.sink.left_out(row.key, &self.source.item(row)?)
+    }
+
+    fn identity_key(&self) -> Option<&'static [u8]> {
+        (!self.source.is_sliced()).then_some(CLUSTER_NAME_KEY)
+    }
+
+    fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
+        let side = if from_sink { &self.sink } else { &self.source };
+        Ok(cluster_id(&side.item(row)?.value))
+    }
+
+    fn heartbeats(&self) -> Option<&'static [u8]> {
+        Some(AUTH_SERVERS)
+    }
+
+    fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>> {
+        let side = if from_sink { &self.sink } else { &self.source };
+        Ok(heartbeat(row.key, &side.item(row)?))
+    }
+}
+
+/// Reads an auth server's heartbeat from `item`. Prefers the expiry time in the item's JSON value, because a store may
+/// round the expiry time that it keeps for the item.
+fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
+    let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
+    let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
+    let declared = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let stored = || item.expires.and_then(|at| Micros::try_from(at / 1_000).ok());
+    let until = declared.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
+    let host = resource["spec"]["hostname"].as_str().unwrap_or_default().to_owned();
+    Some(Heartbeat { server: server.to_owned(), host, until })
+}
+
+/// Returns the cluster's identifier from `value`, which is Teleport's resource `cluster_name`. A cluster gives itself
+/// this identifier at its first start.
+fn cluster_id(value: &[u8]) -> Option<String> {
+    let resource: serde_json::Value = serde_json::from_slice(value).ok()?;
+    let id = resource.get("spec")?.get("cluster_id")?.as_str()?;
+    (!id.is_empty()).then(|| id.to_owned())
+}

@@ -1,0 +1,11 @@
+//! What Teleport's data means, whichever backend stores it. Of driftless, it uses only `driftless-core`.
+//!
+//! Start with [`cluster`], which reads a cluster's name and certificate authorities. [`items`] converts the cluster's
+//! state between backends, and [`audit`] its audit events. [`filter`] leaves out, renames and masks resources. [`init`]
+//! reads `teleport.yaml` and Helm values.
+
+pub mod audit;
+pub mod cluster;
+pub mod filter;
+pub mod init;
+pub mod items;

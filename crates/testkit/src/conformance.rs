@@ -1,0 +1,745 @@
+//! The contract tests, which run against every backend in the same way.
+//!
+//! A backend supplies a [`Rig`]: an empty source, an empty sink and their stores, and a way to write to the source with
+//! the backend's own tools. The macro at the end runs every test for that rig. Only the function that builds the rig
+//! knows the backend.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, Position, Scope, Steps, StreamId,
+    StreamRecord, Table,
+};
+use driftless_core::pool::Pool;
+use driftless_core::sink::{Sink, Writer};
+use driftless_core::source::{Source, Tail};
+use driftless_core::store::Store;
+
+use crate::until::PATIENCE;
+
+/// One write at the source: a key with its new value, or `None` for a delete.
+pub type Write = (Vec<u8>, Option<Vec<u8>>);
+
+/// Commits writes as one transaction.
+pub type WriteAtOnce = dyn Fn(&[Write]) + Send + Sync;
+
+/// A source and a sink of one backend, both empty.
+pub struct Rig {
+    pub source: Arc<dyn Source>,
+    pub store: Arc<dyn Store>,
+    pub sink: Arc<dyn Sink>,
+    pub sink_store: Arc<dyn Store>,
+    /// The stream's name. It must be unique where several sinks store their stream records together.
+    pub stream: StreamId,
+    /// Commits these writes as one transaction at the source, with the backend's own tools.
+    pub write: Box<WriteAtOnce>,
+    /// Reduces a body to what a sink of this backend can hold: some cannot keep the revision of another backend.
+    pub held: fn(&[u8]) -> Vec<u8>,
+    /// Anything that must live as long as the rig.
+    pub guard: Box<dyn std::any::Any + Send + Sync>,
+}
+
+type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+impl Rig {
+    fn put(&self, key: &str, value: &[u8]) {
+        (self.write)(&[(key.as_bytes().to_vec(), Some(value.to_vec()))]);
+    }
+
+    fn delete(&self, key: &str) {
+        (self.write)(&[(key.as_bytes().to_vec(), None)]);
+    }
+
+    async fn table(&self) -> Arc<Table> {
+        self.store.tables().await.unwrap().remove(0)
+    }
+
+    /// The current row of a key at the source, as a batch of one.
+    async fn row(&self, key: &str) -> Arc<Batch> {
+        let table = self.table().await;
+        let mut batch = Batch::unpooled();
+        batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
+        let batch = self.store.get(&table, &[key.as_bytes()], batch).await.unwrap();
+        assert_eq!(batch.len(), 1, "the source must have {key}");
+        Arc::new(batch)
+    }
+
+    async fn claim(&self, lanes: u16, lane: u16, seen_epoch: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
+        let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes };
+        let owner = Owner("test".into());
+        let claim =
+            Claim { stream: self.stream.clone(), lane, owner, scope, seen_epoch, seen_commit: None, foreign: false };
+        let claimed = self.sink.claim(&claim).await?;
+        self.sink.prepare(&[self.table().await], false).await?;
+        Ok(claimed)
+    }
+
+    async fn record(&self) -> StreamRecord {
+        self.sink.inspect(&self.stream).await.unwrap().expect("the stream was claimed")
+    }
+
+    async fn sink_rows(&self) -> Rows {
+        self.held(all(self.sink_store.as_ref()).await)
+    }
+
+    /// The rows that a sink holds once it has received everything.
+    async fn source_rows(&self) -> Rows {
+        self.held(all(self.store.as_ref()).await)
+    }
+
+    fn held(&self, rows: Rows) -> Rows {
+        rows.into_iter().map(|(key, body)| (key, (self.held)(&body))).collect()
+    }
+
+    async fn tail(&self, from: &Checkpoint, pool: &Pool) -> Box<dyn Tail> {
+        // A source that allows only one reader needs a moment to notice that the previous reader is gone.
+        let patience = std::time::Instant::now() + PATIENCE;
+        loop {
+            match self.source.tail(from, pool).await {
+                Ok(tail) => return tail,
+                Err(error) if error.fault() == Fault::Transient && std::time::Instant::now() < patience => {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+                Err(error) => panic!("{error}"),
+            }
+        }
+    }
+}
+
+/// A unique stream name.
+pub fn stream() -> StreamId {
+    StreamId::new("conformance")
+}
+
+/// Reads a whole store, range by range in small pages. Every key must come once and in order.
+async fn all(store: &dyn Store) -> Rows {
+    let mut rows = Rows::new();
+    for cut in store.ranges(3).await.unwrap() {
+        let range = store.range(&cut.name).await.unwrap();
+        let (mut after, mut last) = (Position::Start, Vec::new());
+        while after != Position::End {
+            let mut page = Batch::unpooled();
+            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+            let page = store.scan(&range, &after, page, 512).await.unwrap();
+            for row in page.rows() {
+                assert_eq!(row.op, Op::Put);
+                assert!(last.is_empty() || last[..] < *row.key, "a range is scanned in key order");
+                last = row.key.to_vec();
+                assert!(rows.insert(row.key.to_vec(), row.body.to_vec()).is_none(), "a key is scanned once");
+            }
+            assert!(*page.upto() > after, "each page advances");
+            after = page.upto().clone();
+        }
+    }
+    rows
+}
+
+fn changes_of(batches: &[&Arc<Batch>]) -> Changes {
+    let mut changes = Changes::default();
+    for batch in batches {
+        let held = changes.hold(batch);
+        for index in 0..batch.len() {
+            changes.pick(held, index as u32);
+        }
+    }
+    changes
+}
+
+fn removal(table: &Arc<Table>, key: &str) -> Arc<Batch> {
+    let mut batch = Batch::unpooled();
+    batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
+    let index = batch.table(table);
+    batch.push(Op::Delete, false, index, key.as_bytes(), b"", 0);
+    Arc::new(batch)
+}
+
+fn at(n: u32) -> Checkpoint {
+    [(PartitionId::new("somewhere/1"), Position::at(format!("{n:08}")))].into_iter().collect()
+}
+
+fn commit(number: u64, batches: &[&Arc<Batch>], upto: Checkpoint) -> Arc<Commit> {
+    Arc::new(Commit { number, changes: changes_of(batches), forget: vec![], upto })
+}
+
+/// Asks the source for its head while it reads the tail, as the engine does. A source may learn its head from
+/// the tail, and the tail advances only while it is read. Each read is cancelled as soon as it has to wait, and
+/// must lose nothing.
+async fn head_beside(rig: &Rig, tail: &mut dyn Tail, read: &mut Vec<Batch>) -> Checkpoint {
+    let told = async {
+        let mut head = rig.source.head();
+        loop {
+            tokio::select! {
+                biased;
+                head = &mut head => return head.unwrap(),
+                looked = tokio::time::timeout(Duration::from_millis(1), tail.next()) => {
+                    read.extend(looked.into_iter().map(Result::unwrap));
+                }
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, told).await.expect("the source reports its head while its tail is read")
+}
+
+/// Reads a tail until it has passed the source's current head, and returns its batches.
+async fn follow(rig: &Rig, tail: &mut dyn Tail, from: &Checkpoint) -> Vec<Batch> {
+    let mut read = vec![];
+    let head = head_beside(rig, tail, &mut read).await;
+    read_to(tail, from, &head, read).await
+}
+
+/// Reads a tail until it has passed `head`. The result begins with the batches in `read`.
+async fn read_to(tail: &mut dyn Tail, from: &Checkpoint, head: &Checkpoint, mut read: Vec<Batch>) -> Vec<Batch> {
+    let mut reached = from.clone();
+    let mut pass = |batch: &Batch| {
+        assert!(batch.base() >= reached.get(&batch.partition), "a tail never moves back");
+        reached.advance(&batch.partition, batch.upto());
+        reached.covers(head)
+    };
+    let mut there = from.covers(head);
+    for batch in &read {
+        there = pass(batch);
+    }
+    let rest = async {
+        while !there {
+            let batch = tail.next().await.unwrap();
+            there = pass(&batch);
+            read.push(batch);
+        }
+    };
+    tokio::time::timeout(PATIENCE, rest).await.expect("the tail reaches the head");
+    read
+}
+
+pub async fn tail_is_ordered(rig: Rig) {
+    rig.put("/before", b"not in the tail");
+    let pool = Pool::new(64, 1 << 10);
+    let pin = rig.source.pin().await.unwrap();
+    let mut tail = rig.tail(&pin, &pool).await;
+    for n in 0..40 {
+        rig.put(&format!("/key/{}", n % 7), format!("value {n}").as_bytes());
+    }
+    rig.delete("/key/3");
+    let mut seen = Rows::new();
+    for batch in follow(&rig, tail.as_mut(), &pin).await {
+        for row in batch.rows() {
+            assert_ne!(row.key, b"/before", "the tail starts after the pin");
+            match row.op {
+                Op::Put => drop(seen.insert(row.key.to_vec(), row.body.to_vec())),
+                Op::Delete => drop(seen.remove(row.key)),
+                op => panic!("unexpected operation {op:?}"),
+            }
+        }
+    }
+    let mut rows = all(rig.store.as_ref()).await;
+    rows.remove(&b"/before"[..]);
+    assert_eq!(seen.keys().collect::<Vec<_>>(), rows.keys().collect::<Vec<_>>());
+    assert_eq!(seen, rows, "the tail and the store return the same bytes");
+}
+
+pub async fn tail_resumes_exactly(rig: Rig) {
+    let pool = Pool::new(64, 64);
+    let pin = rig.source.pin().await.unwrap();
+    let mut tail = rig.tail(&pin, &pool).await;
+    for n in 0..12 {
+        rig.put(&format!("/key/{n:02}"), b"value");
+    }
+    let mut batches = vec![];
+    let head = head_beside(&rig, tail.as_mut(), &mut batches).await;
+    let batches = read_to(tail.as_mut(), &pin, &head, batches).await;
+    drop(tail);
+    let keys = |batches: &[Batch]| -> Vec<Vec<u8>> {
+        batches.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>()).collect()
+    };
+    let everything = keys(&batches);
+    assert_eq!(everything.len(), 12);
+    let (mut from, mut passed) = (pin.clone(), 0);
+    for batch in &batches {
+        let upto = batch.marks().last().map(|mark| mark.upto.clone());
+        let Some(upto) = upto else { continue };
+        from.advance(&batch.partition, &upto);
+        // A mark can also just say that nothing happened up to its position.
+        if let Some(last) = batch.closed().checked_sub(1) {
+            passed = everything.iter().position(|key| *key == batch.row(last).key).unwrap() + 1;
+        }
+        let mut again = rig.tail(&from, &pool).await;
+        let rest = read_to(again.as_mut(), &from, &head, vec![]).await;
+        assert_eq!(keys(&rest), everything[passed..], "exactly the changes after {from}");
+    }
+}
+
+pub async fn a_dropped_read_loses_nothing(rig: Rig) {
+    let pool = Pool::new(8, 64);
+    let pin = rig.source.pin().await.unwrap();
+    let mut tail = rig.tail(&pin, &pool).await;
+    rig.put("/one", b"1");
+    rig.put("/two", b"2");
+    let mut read = vec![];
+    let head = head_beside(&rig, tail.as_mut(), &mut read).await;
+    for _ in 0..50 {
+        let looked = tokio::time::timeout(Duration::ZERO, tail.next()).await;
+        read.extend(looked.into_iter().map(Result::unwrap));
+    }
+    let read = read_to(tail.as_mut(), &pin, &head, read).await;
+    let keys: Vec<_> = read.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec())).collect();
+    assert_eq!(keys, [b"/one".to_vec(), b"/two".to_vec()]);
+}
+
+pub async fn an_idle_source_reaches_its_head(rig: Rig) {
+    let pool = Pool::new(8, 1 << 10);
+    let pin = rig.source.pin().await.unwrap();
+    let head = rig.source.head().await.unwrap();
+    let mut tail = rig.tail(&pin, &pool).await;
+    let mut reached = pin.clone();
+    for batch in read_to(tail.as_mut(), &pin, &head, vec![]).await {
+        reached.advance(&batch.partition, batch.upto());
+    }
+    rig.put("/key", b"value");
+    let mut batches = vec![];
+    let head = head_beside(&rig, tail.as_mut(), &mut batches).await;
+    let batches = read_to(tail.as_mut(), &reached, &head, batches).await;
+    assert_eq!(batches.iter().map(Batch::len).sum::<usize>(), 1);
+    tail.release(&head).await.unwrap();
+    drop(tail);
+    let head = rig.source.head().await.unwrap();
+    let mut tail = rig.tail(&head, &pool).await;
+    read_to(tail.as_mut(), &head, &head, vec![]).await;
+    tail.release(&head).await.unwrap();
+}
+
+pub async fn another_lineage_is_a_gap(rig: Rig) {
+    rig.source.pin().await.unwrap();
+    let elsewhere: Checkpoint = [(PartitionId::new("elsewhere/1"), Position::at("5"))].into_iter().collect();
+    let lost = rig.source.tail(&elsewhere, &Pool::new(4, 64)).await.map(drop).unwrap_err();
+    assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
+}
+
+pub async fn scan_sees_every_key_once(rig: Rig) {
+    let expected: Vec<Vec<u8>> = (0..300).map(|n| format!("/key/{n:04}").into_bytes()).collect();
+    (rig.write)(&expected.iter().rev().map(|key| (key.clone(), Some(b"value".to_vec()))).collect::<Vec<_>>());
+    let rows = all(rig.store.as_ref()).await;
+    assert_eq!(rows.into_keys().collect::<Vec<_>>(), expected);
+}
+
+pub async fn a_scan_resumes_after_any_key(rig: Rig) {
+    (rig.write)(&(0..20).map(|n| (format!("/key/{n:02}").into_bytes(), Some(vec![n]))).collect::<Vec<_>>());
+    let range = rig.store.ranges(1).await.unwrap().remove(0);
+    // A scan may continue after a key that is gone or never existed.
+    for (after, first) in [("/key/07", "/key/08"), ("/key/07x", "/key/08"), ("", "/key/00")] {
+        let mut page = Batch::unpooled();
+        let after = Position::at(after);
+        page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+        let page = rig.store.scan(&range, &after, page, 1 << 20).await.unwrap();
+        assert_eq!(page.row(0).key, first.as_bytes(), "after {after}");
+        assert_eq!(page.upto(), &Position::End);
+    }
+}
+
+pub async fn get_returns_existing_keys(rig: Rig) {
+    rig.put("/a", b"1");
+    rig.put("/b", b"2");
+    let table = rig.table().await;
+    let keys: [&[u8]; 3] = [b"/b", b"/missing", b"/a"];
+    let found = rig.store.get(&table, &keys, Batch::unpooled()).await.unwrap();
+    let mut names: Vec<_> = found.rows().map(|row| row.key.to_vec()).collect();
+    names.sort();
+    assert_eq!(names, [b"/a".to_vec(), b"/b".to_vec()]);
+    let scanned = all(rig.store.as_ref()).await;
+    assert!(found.rows().all(|row| scanned[row.key] == row.body), "`get` and `scan` return the same bytes");
+}
+
+pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
+    let values: [&[u8]; 6] = [b"", b"\0", b"plain", &[0xff; 3], b"two\0parts", &[7; 100_000]];
+    for (n, value) in values.iter().enumerate() {
+        rig.put(&format!("/value/{n}"), value);
+    }
+    rig.put("/key/\u{1F511} with % and \u{e9}", b"key");
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let mut rows = vec![];
+    for range in rig.store.ranges(2).await.unwrap() {
+        let mut page = Batch::unpooled();
+        page.begin(&PartitionId::new("!scan"), Position::Start, Steps::Key);
+        rows.push(Arc::new(rig.store.scan(&range, &Position::Start, page, usize::MAX).await.unwrap()));
+    }
+    writer.commit(commit(1, &rows.iter().collect::<Vec<_>>(), at(1))).await.unwrap();
+    let (source, sink) = (rig.source_rows().await, rig.sink_rows().await);
+    assert_eq!(source.len(), 7);
+    assert!(source == sink, "the sink returns the bytes that were written");
+}
+
+pub async fn inspect_claims_nothing(rig: Rig) {
+    assert!(rig.sink.inspect(&rig.stream).await.unwrap().is_none());
+    let (_, mut writer) = rig.claim(2, 0, None).await.unwrap();
+    for n in 1..4 {
+        assert_eq!(rig.record().await.lanes[0].epoch, 1);
+        assert_eq!(rig.record().await.lanes[1].epoch, 0, "this lane was never claimed");
+        writer.commit(commit(n, &[], at(n as u32))).await.unwrap();
+    }
+    assert_eq!(rig.record().await.owner, Owner("test".into()));
+    assert!(rig.sink.inspect(&StreamId::new("another")).await.unwrap().is_none());
+}
+
+pub async fn commit_is_atomic(rig: Rig) {
+    rig.put("/a", b"1");
+    rig.put("/b", b"2");
+    let (a, b) = (rig.row("/a").await, rig.row("/b").await);
+    let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    assert_eq!((record.epoch, record.number, record.checkpoint), (1, 0, Checkpoint::default()));
+    writer.commit(commit(1, &[&a, &b], at(1))).await.unwrap();
+    assert_eq!(rig.sink_rows().await.len(), 2);
+    let lane = rig.record().await.lanes.remove(0);
+    assert_eq!((lane.number, lane.checkpoint), (1, at(1)));
+    let gone = removal(&rig.table().await, "/a");
+    writer.commit(commit(2, &[&gone], at(2))).await.unwrap();
+    assert_eq!(rig.sink_rows().await.into_keys().collect::<Vec<_>>(), [b"/b".to_vec()]);
+    writer.commit(commit(3, &[&gone], at(3))).await.unwrap();
+    assert_eq!(rig.record().await.lanes[0].checkpoint, at(3), "deleting a missing row is harmless");
+}
+
+pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
+    rig.put("/a", b"1");
+    rig.put("/b", b"2");
+    let (a, b) = (rig.row("/a").await, rig.row("/b").await);
+    if !rig.sink.limits().stage {
+        return;
+    }
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
+    assert!(rig.sink_rows().await.is_empty(), "staged changes must not be visible");
+    writer.commit(commit(1, &[&b], at(1))).await.unwrap();
+    assert_eq!(rig.sink_rows().await.len(), 2);
+    writer.stage(&Arc::new(changes_of(&[&removal(&rig.table().await, "/a")]))).await.unwrap();
+    drop(writer);
+    let seen_epoch = rig.record().await.lanes[0].epoch;
+    let (record, _writer) = rig.claim(1, 0, Some(seen_epoch)).await.unwrap();
+    assert_eq!((record.number, record.checkpoint), (1, at(1)));
+    assert_eq!(rig.sink_rows().await.len(), 2, "changes that an earlier writer staged are gone");
+}
+
+pub async fn commits_in_flight_land_in_order(rig: Rig) {
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let mut rows = vec![];
+    for n in 0..rig.sink.limits().in_flight.min(8) {
+        rig.put("/hot", format!("{n}").as_bytes());
+        rows.push(rig.row("/hot").await);
+    }
+    let sent: Vec<_> = (1u32..).zip(&rows).map(|(n, row)| writer.commit(commit(u64::from(n), &[row], at(n)))).collect();
+    for answer in sent {
+        answer.await.unwrap();
+    }
+    assert_eq!(rig.sink_rows().await, rig.source_rows().await);
+    assert_eq!(rig.record().await.lanes[0].number, rows.len() as u64);
+}
+
+pub async fn a_repeated_commit_is_applied_once(rig: Rig) {
+    rig.put("/a", b"1");
+    let a = rig.row("/a").await;
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let once = commit(1, &[&a], at(1));
+    writer.commit(Arc::clone(&once)).await.unwrap();
+    writer.commit(once).await.unwrap();
+    let lane = rig.record().await.lanes.remove(0);
+    assert_eq!((lane.number, lane.checkpoint), (1, at(1)));
+    writer.commit(commit(2, &[], at(2))).await.unwrap();
+}
+
+pub async fn a_late_duplicate_commit_changes_nothing(rig: Rig) {
+    rig.put("/a", b"older");
+    let older = commit(1, &[&rig.row("/a").await], at(1));
+    rig.put("/a", b"newer");
+    let newer = rig.row("/a").await;
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    writer.commit(Arc::clone(&older)).await.unwrap();
+    writer.commit(commit(2, &[&newer], at(2))).await.unwrap();
+    writer.commit(commit(3, &[], at(3))).await.unwrap();
+    writer.commit(older).await.unwrap();
+    assert_eq!(rig.sink_rows().await, rig.source_rows().await);
+    let lane = rig.record().await.lanes.remove(0);
+    assert_eq!((lane.number, lane.checkpoint), (3, at(3)));
+}
+
+pub async fn a_commit_out_of_turn_is_refused(rig: Rig) {
+    rig.put("/a", b"1");
+    let a = rig.row("/a").await;
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let refused = writer.commit(commit(2, &[&a], at(2))).await.unwrap_err();
+    assert_eq!(refused.fault(), Fault::Bug, "{refused}");
+    assert!(rig.sink_rows().await.is_empty());
+    assert_eq!(rig.record().await.lanes[0].number, 0);
+}
+
+pub async fn older_epoch_is_fenced(rig: Rig) {
+    rig.put("/a", b"1");
+    let a = rig.row("/a").await;
+    let (_, mut old) = rig.claim(1, 0, None).await.unwrap();
+    old.commit(commit(1, &[], at(1))).await.unwrap();
+    let (record, mut new) = rig.claim(1, 0, Some(1)).await.unwrap();
+    assert_eq!((record.epoch, record.number, record.checkpoint), (2, 1, at(1)));
+    let fenced = old.commit(commit(2, &[&a], at(2))).await.unwrap_err();
+    assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
+    assert!(rig.sink_rows().await.is_empty());
+    new.commit(commit(2, &[&a], at(5))).await.unwrap();
+    let twin = old.commit(commit(2, &[], at(9))).await.unwrap_err();
+    assert_eq!(twin.fault(), Fault::Fenced, "a commit number is valid only in its own epoch: {twin}");
+    assert_eq!(rig.record().await.lanes[0].checkpoint, at(5));
+}
+
+pub async fn a_claim_must_name_the_current_epoch(rig: Rig) {
+    let (_, _first) = rig.claim(1, 0, None).await.unwrap();
+    for stale in [None, Some(0), Some(2)] {
+        let refused = rig.claim(1, 0, stale).await.map(drop).unwrap_err();
+        assert_eq!(refused.fault(), Fault::Fenced, "seen {stale:?}: {refused}");
+    }
+    assert_eq!(rig.record().await.lanes[0].epoch, 1);
+    rig.claim(1, 0, Some(1)).await.unwrap();
+}
+
+pub async fn checkpoint_never_moves_back(rig: Rig) {
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let other: Checkpoint = [(PartitionId::new("somewhere/2"), Position::End)].into_iter().collect();
+    writer.commit(commit(1, &[], at(5))).await.unwrap();
+    writer.commit(commit(2, &[], other.clone())).await.unwrap();
+    writer.commit(commit(3, &[], Checkpoint::default())).await.unwrap();
+    let mut both = at(5);
+    both.merge(&other);
+    assert_eq!(rig.record().await.lanes[0].checkpoint, both, "a commit keeps the positions that it does not name");
+    let (record, _) = rig.claim(1, 0, Some(1)).await.unwrap();
+    assert_eq!((record.number, record.checkpoint), (3, both));
+}
+
+pub async fn positions_are_stored_unchanged(rig: Rig) {
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let positions = [
+        Position::Start,
+        Position::Start.plus(3),
+        Position::at([0, 255, b'%', b'#', b' ', b'\'']),
+        Position::at("0/15").plus(1 << 40),
+        Position::End,
+    ];
+    let named = (0..).zip(positions).map(|(n, position)| (PartitionId::new(format!("p/\u{e9}'{n}")), position));
+    let upto: Checkpoint = named.collect();
+    writer.commit(commit(1, &[], upto.clone())).await.unwrap();
+    assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
+}
+
+pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Rig) {
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let (kept, lost) = (PartitionId::new("kept"), PartitionId::new("lost"));
+    let both = [(kept.clone(), Position::at("9")), (lost.clone(), Position::at("9"))].into_iter().collect();
+    writer.commit(commit(1, &[], both)).await.unwrap();
+    let upto: Checkpoint = [(kept.clone(), Position::at("3"))].into_iter().collect();
+    let (changes, forget) = (Changes::default(), vec![kept, lost]);
+    writer.commit(Arc::new(Commit { number: 2, changes, forget, upto: upto.clone() })).await.unwrap();
+    assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
+}
+
+pub async fn each_lane_has_its_own_record(rig: Rig) {
+    rig.put("/a", b"1");
+    rig.put("/b", b"2");
+    let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
+    let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
+    first.commit(commit(1, &[&rig.row("/a").await], at(5))).await.unwrap();
+    second.commit(commit(1, &[&rig.row("/b").await], at(3))).await.unwrap();
+    let before = rig.record().await.activity();
+    assert_eq!(rig.record().await.activity(), before, "without a commit, the activity stays the same");
+    second.commit(commit(2, &[], at(4))).await.unwrap();
+    let record = rig.record().await;
+    assert_ne!(record.activity(), before, "a commit changes the activity");
+    assert_eq!(record.lanes.iter().map(|lane| lane.number).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(record.frontier(), at(4));
+    assert_eq!(rig.sink_rows().await.len(), 2);
+}
+
+pub async fn a_staging_lane_can_heartbeat_or_cannot_be_taken_over(rig: Rig) {
+    if !rig.sink.limits().stage {
+        return;
+    }
+    rig.put("/a", b"1");
+    let a = rig.row("/a").await;
+    let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
+    let before = rig.record().await;
+    let (rig, name) = (&rig, &rig.stream);
+    let heartbeat = |epoch| async move {
+        let heartbeat = rig.sink.heartbeat(name, 0, epoch);
+        tokio::time::timeout(PATIENCE, heartbeat).await.expect("a heartbeat must not block").unwrap();
+        rig.record().await
+    };
+    for other in [0, taken.epoch + 1] {
+        assert_eq!(heartbeat(other).await, before, "epoch {other} does not own the lane");
+    }
+    let after = heartbeat(taken.epoch).await;
+    if after.activity() == before.activity() {
+        let refused = rig.claim(1, 0, Some(taken.epoch)).await.map(drop).unwrap_err();
+        assert_eq!(refused.fault(), Fault::Transient, "{refused}");
+    } else {
+        assert_ne!(heartbeat(taken.epoch).await.activity(), after.activity(), "each heartbeat changes the activity");
+    }
+    writer.commit(commit(1, &[], at(1))).await.unwrap();
+    assert_eq!(rig.sink_rows().await, rig.source_rows().await, "the staged changes were committed");
+}
+
+pub async fn a_heartbeat_of_an_older_epoch_changes_nothing(rig: Rig) {
+    let (old, _older) = rig.claim(1, 0, None).await.unwrap();
+    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
+    let before = rig.record().await.activity();
+    let (new, mut writer) = rig.claim(1, 0, Some(old.epoch)).await.unwrap();
+    assert_ne!(rig.record().await.activity(), before, "a claim changes the activity");
+    let before = rig.record().await;
+    rig.sink.heartbeat(&rig.stream, 0, old.epoch).await.unwrap();
+    rig.sink.heartbeat(&StreamId::new("another"), 0, new.epoch).await.unwrap();
+    rig.sink.heartbeat(&rig.stream, 7, new.epoch).await.unwrap();
+    assert_eq!(rig.record().await, before);
+    writer.commit(commit(1, &[], at(1))).await.unwrap();
+}
+
+pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
+    let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 };
+    let (owner, seen_epoch, seen_commit) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
+    let mut claim =
+        Claim { stream: rig.stream.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
+    writer.commit(commit(1, &[], at(1))).await.unwrap();
+    let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
+    assert_eq!(refused.fault(), Fault::Transient, "{refused}");
+    assert_eq!(rig.record().await.lanes[0].epoch, taken.epoch);
+    writer.commit(commit(2, &[], at(2))).await.expect("the owner can still commit");
+    claim.seen_commit = Some(2);
+    let (record, _) = rig.sink.claim(&claim).await.unwrap();
+    assert_eq!((record.epoch, record.number), (taken.epoch + 1, 2));
+}
+
+pub async fn a_new_lane_count_starts_at_the_frontier(rig: Rig) {
+    let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
+    let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
+    first.commit(commit(1, &[], at(5))).await.unwrap();
+    second.commit(commit(1, &[], at(3))).await.unwrap();
+    let (record, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
+    assert_eq!(record.checkpoint, at(3));
+    writer.commit(commit(record.number + 1, &[], at(6))).await.unwrap();
+    for old in [first.commit(commit(2, &[], at(9))), second.commit(commit(2, &[], at(9)))] {
+        let refused = old.await.unwrap_err();
+        assert!(matches!(refused.fault(), Fault::Fenced | Fault::Bug), "{refused}");
+    }
+    let record = rig.record().await;
+    assert_eq!((record.scope.lanes, record.lanes.len(), record.frontier()), (1, 1, at(6)));
+}
+
+pub async fn a_forgotten_stream_leaves_its_data_and_nothing_else(rig: Rig) {
+    rig.put("/a", b"1");
+    let a = rig.row("/a").await;
+    let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    writer.commit(commit(1, &[&a], at(1))).await.unwrap();
+    let old = rig.record().await;
+    let (_, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
+    let refused = rig.sink.forget(&rig.stream, &old).await.unwrap_err();
+    assert_eq!(refused.fault(), Fault::Fenced, "another process has claimed the stream since: {refused}");
+    writer.commit(commit(2, &[], at(2))).await.unwrap();
+    drop(writer);
+    let rows = rig.sink_rows().await;
+    for _ in 0..2 {
+        rig.sink.forget(&rig.stream, &StreamRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) }).await.unwrap();
+        assert_eq!(rig_record(&rig).await, None);
+        assert_eq!(rig.sink_rows().await, rows);
+    }
+    let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
+    assert_eq!(record.checkpoint, Checkpoint::default(), "nothing of the forgotten stream returns");
+    writer.commit(commit(record.number + 1, &[], at(1))).await.unwrap();
+}
+
+pub async fn only_one_of_two_concurrent_new_streams_gets_the_sink(rig: Rig) {
+    for round in 0..8 {
+        let claim = |name| Claim {
+            stream: StreamId::new(format!("{}-{name}-{round}", rig.stream)),
+            lane: 0,
+            owner: Owner("test".into()),
+            scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1 },
+            seen_epoch: None,
+            seen_commit: None,
+            foreign: false,
+        };
+        let (one, two) = (claim("one"), claim("two"));
+        let (a, b) = tokio::join!(rig.sink.claim(&one), rig.sink.claim(&two));
+        let taken = [(&one, a.map(drop)), (&two, b.map(drop))];
+        let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
+        assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
+        let (winner, error) = (&won[0].0.stream, lost[0].1.as_ref().unwrap_err());
+        assert_eq!(error.fault(), Fault::Config, "{error}");
+        assert!(error.to_string().contains(&format!("stream {winner}")), "{error}");
+        let seen = rig.sink.inspect(winner).await.unwrap().unwrap();
+        rig.sink.forget(winner, &seen).await.unwrap();
+    }
+}
+
+async fn rig_record(rig: &Rig) -> Option<StreamRecord> {
+    rig.sink.inspect(&rig.stream).await.unwrap()
+}
+
+/// Runs every contract test for the rig that `$maker` (an async function without arguments) builds.
+#[macro_export]
+macro_rules! conformance {
+    ($maker:path) => {
+        $crate::conformance!(@each $maker,
+            tail_is_ordered, tail_resumes_exactly, a_dropped_read_loses_nothing, an_idle_source_reaches_its_head,
+            another_lineage_is_a_gap, scan_sees_every_key_once, a_scan_resumes_after_any_key,
+            get_returns_existing_keys, body_roundtrips_bit_for_bit);
+        $crate::conformance!(@sink $maker);
+    };
+    (@sink $maker:path) => {
+        $crate::conformance!(@each $maker,
+            inspect_claims_nothing, commit_is_atomic,
+            staged_changes_appear_with_their_commit, commits_in_flight_land_in_order, a_repeated_commit_is_applied_once,
+            a_late_duplicate_commit_changes_nothing, a_commit_out_of_turn_is_refused, older_epoch_is_fenced,
+            a_claim_must_name_the_current_epoch, checkpoint_never_moves_back, positions_are_stored_unchanged,
+            a_commit_forgets_partitions_before_it_adds_positions, each_lane_has_its_own_record,
+            a_staging_lane_can_heartbeat_or_cannot_be_taken_over,
+            a_heartbeat_of_an_older_epoch_changes_nothing,
+            a_takeover_is_refused_if_the_idle_lane_has_moved,
+            a_new_lane_count_starts_at_the_frontier,
+            a_forgotten_stream_leaves_its_data_and_nothing_else);
+    };
+    (@each $maker:path, $($question:ident),*) => {
+        $(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $question() {
+                $crate::conformance::$question($maker().await).await;
+            }
+        )*
+    };
+}
+
+#[cfg(test)]
+mod memory_keeps_the_contracts {
+    use driftless_core::sink::Limits;
+
+    use super::*;
+    use crate::memory;
+
+    async fn rig() -> Rig {
+        let world = memory::World::new(&[""], 1);
+        let limits = Limits { changes: 1000, bytes: 1 << 20, stage: true, in_flight: 4 };
+        let sink = memory::MemorySink::new(limits);
+        let writes = world.clone();
+        let write = move |all: &[Write]| {
+            let write = |(key, value): &Write| match value {
+                Some(value) => memory::Write::Put(0, key.clone(), [value.clone(), b"second".to_vec()]),
+                None => memory::Write::Delete(0, key.clone()),
+            };
+            writes.transact(&all.iter().map(write).collect::<Vec<_>>());
+        };
+        Rig {
+            store: Arc::from(world.store()),
+            sink_store: Arc::from(sink.store()),
+            source: Arc::new(world),
+            sink: Arc::new(sink),
+            stream: stream(),
+            write: Box::new(write),
+            held: <[u8]>::to_vec,
+            guard: Box::new(()),
+        }
+    }
+
+    conformance!(rig);
+}

@@ -1,0 +1,258 @@
+//! The fastest possible source and sink, so that a bench measures only the engine between them.
+//!
+//! [`BenchSource`] fills batches from a table of ready-made keys and one body. [`BenchSink`] counts what arrives, or
+//! keeps the last body of each key in a hash map per lane. Neither keeps history, and checkpoints live only as long as
+//! the process.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use driftless_core::error::Error;
+use driftless_core::model::{
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, Position, Steps, StreamId, StreamRecord,
+    Table,
+};
+use driftless_core::pool::Pool;
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::store::{Range, Store};
+use hashbrown::HashMap;
+
+use crate::memory::faults::lock;
+use crate::memory::sink::new_record;
+use crate::memory::world::{position_after, transaction};
+
+/// A source that delivers a given number of puts over a fixed set of keys. The keys come in a fixed, scattered order.
+#[derive(Clone)]
+pub struct BenchSource {
+    keys: Arc<Vec<[u8; 16]>>,
+    body: Arc<[u8]>,
+    total: u64,
+    per_transaction: usize,
+}
+
+impl BenchSource {
+    /// Creates a source of `total` puts over `keys` keys. Each body has `body` bytes, and each transaction
+    /// `per_transaction` puts.
+    pub fn new(keys: usize, body: usize, total: u64, per_transaction: usize) -> Self {
+        assert!(keys > 0 && body >= 8 && per_transaction > 0, "a bench needs keys, puts and bodies of 8 bytes or more");
+        let key = |n: usize| {
+            let mut key = *b"/flood/000000000";
+            // An odd multiplier gives each `n` a different value, in a scattered order. Sorted keys would make trees
+            // and caches look too fast.
+            let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            for (i, byte) in key[7..].iter_mut().enumerate() {
+                *byte = b'a' + ((scattered >> (i * 4)) & 15) as u8;
+            }
+            key
+        };
+        Self { keys: Arc::new((0..keys).map(key).collect()), body: vec![0x5a; body].into(), total, per_transaction }
+    }
+
+    fn partition() -> PartitionId {
+        PartitionId::new("memory/flood")
+    }
+}
+
+impl Source for BenchSource {
+    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
+
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async { Ok([(Self::partition(), Position::Start)].into_iter().collect()) })
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let delivered = transaction(from.get(&Self::partition()))?;
+            let tail = BenchTail { source: self.clone(), pool: pool.clone(), delivered, table: Arc::default() };
+            Ok(Box::new(tail) as Box<dyn Tail>)
+        })
+    }
+}
+
+struct BenchTail {
+    source: BenchSource,
+    pool: Pool,
+    delivered: u64,
+    table: Arc<Table>,
+}
+
+impl BenchTail {
+    fn fill(&mut self, batch: &mut Batch) {
+        let base = if self.delivered == 0 { Position::Start } else { position_after(self.delivered) };
+        batch.begin(&BenchSource::partition(), base, Steps::Ordinal);
+        let table = batch.table(&self.table);
+        let full = self.pool.batch_bytes();
+        while batch.bytes() < full && self.delivered < self.source.total {
+            let left = self.source.total - self.delivered;
+            let transaction = left.min(self.source.per_transaction as u64);
+            for n in self.delivered..self.delivered + transaction {
+                let key = &self.source.keys[(n % self.source.keys.len() as u64) as usize];
+                batch.push(Op::Put, false, table, key, &self.source.body, n as i64);
+            }
+            self.delivered += transaction;
+            batch.mark(position_after(self.delivered));
+        }
+    }
+}
+
+impl Tail for BenchTail {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async move {
+            if self.delivered >= self.source.total {
+                std::future::pending::<()>().await;
+            }
+            let mut batch = self.pool.take().await;
+            self.fill(&mut batch);
+            Ok(batch)
+        })
+    }
+
+    fn release<'a>(&'a mut self, _: &'a Checkpoint) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// An empty store: this source delivers all rows through its tail.
+impl Store for BenchSource {
+    driftless_core::without!(begin, stamp, visible, frozen);
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async { Ok(vec![Arc::default()]) })
+    }
+
+    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+        Box::pin(async { Ok(vec![Range { name: "all".into(), table: Arc::default() }]) })
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+    }
+
+    fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, mut batch: Batch, _: usize) -> Fut<'a, Batch> {
+        Box::pin(async {
+            batch.mark(Position::End);
+            Ok(batch)
+        })
+    }
+
+    fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(async { Ok(batch) })
+    }
+}
+
+/// What a [`BenchSink`] does with the changes that arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SinkMode {
+    /// Counts changes.
+    Count,
+    /// Keeps the last body of each key.
+    Keep,
+}
+
+/// A sink that accepts every commit immediately.
+#[derive(Clone)]
+pub struct BenchSink(Arc<SinkState>);
+
+struct SinkState {
+    mode: SinkMode,
+    limits: Limits,
+    taken: AtomicU64,
+    records: Mutex<BTreeMap<StreamId, StreamRecord>>,
+}
+
+impl BenchSink {
+    /// Creates the sink, with these limits for commits.
+    pub fn new(mode: SinkMode, limits: Limits) -> Self {
+        let (taken, records) = (AtomicU64::new(0), Mutex::default());
+        Self(Arc::new(SinkState { mode, limits, taken, records }))
+    }
+
+    /// Returns how many changes arrived, after coalescing.
+    pub fn taken(&self) -> u64 {
+        // ORDERING: Relaxed: the count guards no other data.
+        self.0.taken.load(Ordering::Relaxed)
+    }
+}
+
+impl Sink for BenchSink {
+    driftless_core::without!(attach_source, heartbeat, prepare, preflight, lost, settle, forget);
+
+    fn limits(&self) -> Limits {
+        self.0.limits
+    }
+
+    fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>> {
+        Box::pin(async { Ok(lock(&self.0.records).get(stream).cloned()) })
+    }
+
+    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+        Box::pin(async move {
+            let mut records = lock(&self.0.records);
+            let record = records.entry(claim.stream.clone()).or_insert_with(|| new_record(claim));
+            let lane = record.lanes.get_mut(usize::from(claim.lane));
+            let lane = lane.ok_or_else(|| Error::bug("the stream was first claimed with fewer lanes").during(claim))?;
+            lane.epoch += 1;
+            let writer = BenchWriter {
+                sink: Arc::clone(&self.0),
+                stream: claim.stream.clone(),
+                lane: usize::from(claim.lane),
+                rows: HashMap::default(),
+            };
+            Ok((lane.clone(), Box::new(writer) as Box<dyn Writer>))
+        })
+    }
+}
+
+struct BenchWriter {
+    sink: Arc<SinkState>,
+    stream: StreamId,
+    lane: usize,
+    rows: HashMap<Vec<u8>, Vec<u8>, foldhash::fast::FixedState>,
+}
+
+impl BenchWriter {
+    fn keep(&mut self, changes: &Changes) {
+        for row in changes.iter() {
+            match self.rows.get_mut(row.key) {
+                Some(body) if row.op == Op::Put => {
+                    body.clear();
+                    body.extend_from_slice(row.body);
+                }
+                None if row.op == Op::Put => drop(self.rows.insert(row.key.to_vec(), row.body.to_vec())),
+                _ => drop(self.rows.remove(row.key)),
+            }
+        }
+    }
+
+    fn take(&mut self, changes: &Changes) {
+        if self.sink.mode == SinkMode::Keep {
+            self.keep(changes);
+        }
+        // ORDERING: Relaxed: the count guards no other data.
+        self.sink.taken.fetch_add(changes.len() as u64, Ordering::Relaxed);
+    }
+}
+
+impl Writer for BenchWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+        self.take(changes);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+        self.take(&commit.changes);
+        let mut records = lock(&self.sink.records);
+        let record = records.get_mut(&self.stream).expect("a writer's stream must exist");
+        let lane = &mut record.lanes[self.lane];
+        lane.number = commit.number;
+        lane.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        lane.checkpoint.merge(&commit.upto);
+        Box::pin(async { Ok(()) })
+    }
+}

@@ -1,0 +1,49 @@
+//! Ports for servers that are killed and started again at the same address.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The range of ports. It is below the range that Linux uses for outgoing connections. Such a connection could take the
+/// port of a server that is down for a moment, and the server could not start again.
+const PORTS: std::ops::Range<u32> = 10_000..32_000;
+
+/// A free port, which no other caller in this process gets.
+pub fn free() -> u16 {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    // Concurrent test runs start at different ports.
+    let begin = std::process::id().wrapping_mul(499);
+    let candidate = || PORTS.start + begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    (0..PORTS.len())
+        .map(|_| u16::try_from(candidate()).unwrap())
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .expect("a port is free")
+}
+
+/// A free port of this machine, as an address to listen on.
+pub fn address() -> std::net::SocketAddr {
+    ([127, 0, 0, 1], free()).into()
+}
+
+/// Starts a proxy to the port `target`, and returns its own port. It calls `each` with every piece of a request.
+pub fn relay(target: u16, each: impl Fn(&[u8]) + Clone + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let (mut server, each) = (TcpStream::connect(("127.0.0.1", target)).unwrap(), each.clone());
+            drop((client.set_nodelay(true), server.set_nodelay(true)));
+            let (mut answers, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            std::thread::spawn(move || drop((std::io::copy(&mut answers, &mut back), back.shutdown(Shutdown::Both))));
+            std::thread::spawn(move || {
+                let mut buffer = vec![0; 64 << 10];
+                while let Ok(count @ 1..) = client.read(&mut buffer) {
+                    each(&buffer[..count]);
+                    drop(server.write_all(&buffer[..count]));
+                }
+                drop(server.shutdown(Shutdown::Both));
+            });
+        }
+    });
+    port
+}

@@ -1,0 +1,407 @@
+//! The real program: started as an operator starts it, stopped, killed, and queried.
+//!
+//! All its output goes to a file, which outlives the test where logs are kept (`scale::kept_logs`). There, and on
+//! watched sites, the program logs everything (`-vvv`), and a thread saves its HTTP pages beside the log. So a search
+//! for leaked secrets covers the most verbose output.
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::until::{PATIENCE, until, within};
+use crate::{scale, secrets, timing};
+
+/// A folder with a configuration and a state directory, for one pipeline or several.
+pub struct Site {
+    folder: tempfile::TempDir,
+    log: PathBuf,
+    /// Whether the program logs everything and its pages are saved.
+    watched: bool,
+    /// A command prefix for the program.
+    within: Vec<String>,
+    /// The value of `DRIFTLESS_TIMING`.
+    timing: Mutex<String>,
+}
+
+/// The output and exit code of a command.
+pub struct Finished {
+    pub code: Option<i32>,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// A running program. Killed when dropped.
+pub struct Running {
+    child: Child,
+    pages: Option<Pages>,
+}
+
+/// Polls a program's pages and saves each change.
+struct Pages {
+    address: SocketAddr,
+    file: PathBuf,
+    stop: Arc<AtomicBool>,
+    reader: Option<JoinHandle<()>>,
+}
+
+/// The environment variable that tells a watched program where to listen.
+const LISTEN: &str = "DRIFTLESS_TEST_LISTEN";
+
+impl Site {
+    /// Creates a site with this configuration. Adds `state_dir`, and `listen: false` unless the text has
+    /// its own `listen:`.
+    pub fn new(name: &str, yaml: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let file = format!("driftless-{name}-{}.log", std::process::id());
+        let kept = scale::kept_logs();
+        let watched = kept.is_some();
+        let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
+        let site = Self { folder, log, watched, within: Vec::new(), timing: Mutex::new(timing::variable()) };
+        site.configure(yaml);
+        site
+    }
+
+    /// As [`Site::new`], but always watched: verbose logs, and saved pages.
+    pub fn watched(name: &str, yaml: &str) -> Self {
+        let site = Self { watched: true, ..Self::new(name, "") };
+        site.configure(yaml);
+        site
+    }
+
+    /// Replaces the configuration.
+    pub fn configure(&self, yaml: &str) {
+        let state = self.folder.path().join("state");
+        let listen = match (yaml.contains("listen:"), self.watched) {
+            (true, _) => String::new(),
+            (false, true) => format!("listen: \"${{{LISTEN}}}\"\n"),
+            (false, false) => "listen: false\n".to_owned(),
+        };
+        std::fs::write(self.config(), format!("{yaml}\nstate_dir: {}\n{listen}", state.display())).unwrap();
+    }
+
+    /// Sets a command prefix for all programs started from now on, for example of `nsenter`.
+    pub fn start_within(&mut self, words: Vec<String>) {
+        self.within = words;
+    }
+
+    /// Overrides periods or limits for all programs started from now on, such as `answer=1s,silence=2s`.
+    pub fn timing(&self, overrides: &str) {
+        self.timing.lock().unwrap().extend([",", overrides]);
+    }
+
+    /// The site's folder.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// The configuration file.
+    pub fn config(&self) -> PathBuf {
+        self.folder.path().join("clone.yaml")
+    }
+
+    /// Everything that this site's programs have written to stdout and stderr so far.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Returns a command of the program with this configuration.
+    pub fn command(&self, verb: &str, options: &[&str]) -> Command {
+        let mut words = self.within.iter().cloned().chain([crate::paths::program()]);
+        let mut command = Command::new(words.next().unwrap());
+        command.args(words).args(verb.split(' ')).arg("-c").arg(self.config()).args(options);
+        if self.watched {
+            command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
+        }
+        command.env(driftless_core::timing::VARIABLE, &*self.timing.lock().unwrap());
+        command.stdin(Stdio::null()).current_dir(self.folder.path());
+        command
+    }
+
+    fn log_file(&self) -> File {
+        secrets::appended(&self.log)
+    }
+
+    fn pages_file(&self) -> PathBuf {
+        self.log.with_extension("pages")
+    }
+
+    /// All saved pages of watched programs.
+    pub fn pages(&self) -> String {
+        std::fs::read_to_string(self.pages_file()).unwrap_or_default()
+    }
+
+    /// The address on which the next program listens: the configured one, or else a unique one, so that concurrent
+    /// programs do not collide.
+    fn listens(&self) -> Option<SocketAddr> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let text = std::fs::read_to_string(self.config()).unwrap_or_default();
+        let named = text.lines().find_map(|line| line.strip_prefix("listen:"))?.trim();
+        if !named.contains(LISTEN) {
+            return named.parse().ok();
+        }
+        let (run, n) = (std::process::id() % 250, COUNT.fetch_add(1, Ordering::Relaxed));
+        let address = [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
+        Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
+    }
+
+    /// Starts a command and returns while it runs.
+    pub fn start(&self, verb: &str, options: &[&str]) -> Running {
+        self.spawn(self.command(verb, options))
+    }
+
+    /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint (`crates/core/src/failpoint.rs`).
+    pub fn start_until(&self, failpoint: &str, n: u64) -> Running {
+        self.spawn_until(self.command("run", &[]), failpoint, n)
+    }
+
+    /// The same for any [`Site::command`].
+    pub fn spawn_until(&self, mut command: Command, failpoint: &str, n: u64) -> Running {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+        command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
+        let running = self.spawn(command);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        let (what, mut status) = (format!("the program stops at {failpoint}:{n}"), None);
+        self.wait(&what, PATIENCE, || {
+            status = waitid(WaitId::Pid(Pid::from_child(&running.child)), options).unwrap();
+            status.is_some()
+        });
+        assert!(status.unwrap().stopped(), "the program has ended before {failpoint}:{n}\n{}", self.log());
+        running
+    }
+
+    fn spawn(&self, mut command: Command) -> Running {
+        let listens = self.listens().filter(|_| self.watched);
+        if let Some(address) = listens {
+            command.env(LISTEN, address.to_string());
+        }
+        command.stdout(self.log_file()).stderr(self.log_file());
+        let child = command.spawn().unwrap();
+        Running { child, pages: listens.map(|address| Pages::read(address, self.pages_file())) }
+    }
+
+    /// Runs a command to its end. Its output also goes to the log.
+    pub fn run(&self, verb: &str, options: &[&str]) -> Finished {
+        let output = self.command(verb, options).output().unwrap();
+        let mut log = self.log_file();
+        log.write_all(&output.stdout).and_then(|()| log.write_all(&output.stderr)).unwrap();
+        Finished {
+            code: output.status.code(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+
+    /// Runs a command to its end, fails unless it exits with 0, and returns its last line of JSON.
+    pub fn done(&self, verb: &str, options: &[&str]) -> Value {
+        let options: Vec<&str> = options.iter().copied().chain(["--json"]).collect();
+        let finished = self.run(verb, &options);
+        assert_eq!(finished.code, Some(0), "{verb}: {}\n{}", finished.stdout, finished.stderr);
+        finished.json()
+    }
+
+    /// The first pipeline of `status --json`.
+    pub fn status(&self) -> Value {
+        self.done("status", &[])["pipelines"][0].clone()
+    }
+
+    /// The status that the running program reports, if the site has only one pipeline.
+    fn ask_control_socket(&self) -> Option<Value> {
+        let pipelines: Vec<_> = std::fs::read_dir(self.folder().join("state")).ok()?.flatten().collect();
+        let [pipeline] = &pipelines[..] else { return None };
+        let mut socket = UnixStream::connect(pipeline.path().join("control.sock")).ok()?;
+        socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+        socket.write_all(b"{\"op\":\"status\"}\n").ok()?;
+        let line = BufReader::new(socket).lines().next()?.ok()?;
+        serde_json::from_str::<Value>(&line).ok()?.get("ok").cloned()
+    }
+
+    /// Waits until `is` holds. On a timeout it fails with `what` and the log.
+    pub fn wait(&self, what: &str, patience: Duration, is: impl FnMut() -> bool) {
+        assert!(within(patience, is), "{what}\n{}", self.log());
+    }
+
+    /// Waits until the status of the first pipeline is as wanted, and returns it. On a timeout it fails with `what`.
+    pub fn until(&self, what: &str, patience: Duration, mut wanted: impl FnMut(&Value) -> bool) -> Value {
+        let mut status = Value::Null;
+        let is_wanted = within(patience, || {
+            // The `status` command prints the socket's answer, but a start of the program costs far more.
+            // A watched site always runs the command, because the search for leaked secrets must cover its output.
+            let answer = if self.watched { None } else { self.ask_control_socket() };
+            status = answer.unwrap_or_else(|| self.status());
+            wanted(&status)
+        });
+        assert!(is_wanted, "{what}: not within {patience:?}; {status}\n{}", self.log());
+        status
+    }
+
+    /// The number of the first head that the program surely requests after this call. The next one may
+    /// already be in progress.
+    pub fn fresh_head(&self) -> u64 {
+        self.status()["heads"].as_u64().unwrap_or(0) + 2
+    }
+
+    /// Waits until the destination is consistent and has everything that the source had at the time of the call.
+    pub fn until_caught_up(&self, patience: Duration) -> Value {
+        let fresh = self.fresh_head();
+        self.until("the copy has caught up", patience, |status| has_passed(status, fresh))
+    }
+}
+
+/// Whether a pipeline's status says that its copy is consistent, and has passed the head with the number `head`.
+pub fn has_passed(status: &Value, head: u64) -> bool {
+    status["consistent"] == true
+        && status["state"] == "following"
+        && status["lag_seconds"] == 0.0
+        && status["heads"].as_u64() >= Some(head)
+}
+
+impl Finished {
+    /// The last line of stdout, as JSON.
+    pub fn json(&self) -> Value {
+        let last = self.stdout.lines().last().unwrap_or_default();
+        serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {:?}\n{}", self.stdout, self.stderr))
+    }
+}
+
+impl Running {
+    /// The process id.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Whether the process still runs.
+    pub fn is_running(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_none()
+    }
+
+    /// The peak resident set size in bytes (`VmHWM`).
+    pub fn peak_memory(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
+    }
+
+    fn signal(&self, signal: rustix::process::Signal) {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, signal).unwrap();
+    }
+
+    /// Kills the process with SIGKILL, as a crash would end it.
+    pub fn kill(mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+
+    /// Freezes the process with SIGSTOP. It does not notice.
+    pub fn freeze(&self) {
+        self.signal(rustix::process::Signal::STOP);
+    }
+
+    /// Freezes the process while it has no transaction open in a SQLite backend. Otherwise it would keep its lock, and
+    /// block every other program that uses the file. A failpoint cannot do this: it knows the place of only one thread.
+    pub fn freeze_between_transactions(&self) {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+        until("the process is frozen without a lock", || {
+            self.freeze();
+            let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped).unwrap();
+            let process = PathBuf::from(format!("/proc/{}", self.pid()));
+            let is_locked = std::fs::read_dir(process.join("fd")).unwrap().map(Result::unwrap).any(|open| {
+                let details = std::fs::read_to_string(process.join("fdinfo").join(open.file_name())).unwrap();
+                details.contains("lock:") && std::fs::read_link(open.path()).unwrap().ends_with("sqlite.db")
+            });
+            if is_locked {
+                self.thaw();
+            }
+            !is_locked
+        });
+    }
+
+    /// Lets a frozen process continue (SIGCONT).
+    pub fn thaw(&self) {
+        self.signal(rustix::process::Signal::CONT);
+    }
+
+    /// Sends SIGTERM.
+    pub fn tell_to_stop(&self) {
+        self.signal(rustix::process::Signal::TERM);
+    }
+
+    /// Sends SIGTERM and waits until the process ends.
+    pub fn stop(self, patience: Duration) -> ExitStatus {
+        if let Some(pages) = &self.pages {
+            Pages::keep(pages.address, &pages.file, &mut Default::default());
+        }
+        self.tell_to_stop();
+        self.ended(patience)
+    }
+
+    /// Waits until the process ends by itself.
+    pub fn ended(mut self, patience: Duration) -> ExitStatus {
+        assert!(within(patience, || !self.is_running()), "process {} has not ended within {patience:?}", self.pid());
+        self.child.wait().unwrap()
+    }
+}
+
+impl Pages {
+    const PATHS: [&str; 4] = ["/metrics", "/status.json", "/readyz", "/livez"];
+
+    fn read(address: SocketAddr, file: PathBuf) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let (told, path) = (Arc::clone(&stop), file.clone());
+        let reader = std::thread::spawn(move || {
+            let mut last = [const { String::new() }; 4];
+            while !told.load(Ordering::Relaxed) {
+                Self::keep(address, &path, &mut last);
+                std::thread::park_timeout(Duration::from_millis(200));
+            }
+        });
+        Self { address, file, stop, reader: Some(reader) }
+    }
+
+    /// Saves those pages that have changed since the last time.
+    fn keep(address: SocketAddr, file: &Path, last: &mut [String; 4]) {
+        for (path, last) in Self::PATHS.into_iter().zip(last) {
+            let Some(page) = get(address, path).filter(|page| page != last) else { continue };
+            secrets::appended(file).write_all(format!("GET {path}\n{page}\n").as_bytes()).unwrap();
+            *last = page;
+        }
+    }
+}
+
+/// Fetches a page, if the program serves it.
+pub fn get(address: SocketAddr, path: &str) -> Option<String> {
+    let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(30))).ok()?;
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).ok()?;
+    Some(answer)
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        if let Some(reader) = self.reader.take() {
+            reader.thread().unpark();
+            drop(reader.join());
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // Safe after the process has ended: its id stays reserved until the wait.
+        drop(self.child.kill());
+        drop(self.child.wait());
+    }
+}

@@ -1,0 +1,95 @@
+//! `capture`: reads every source into its journal, and does nothing else.
+//!
+//! One reader serves all pipelines with the same source. The source may forget the changes that the journal has.
+//! `capture` touches no destination and claims no pipeline. It locks the journal's folder while it writes there.
+
+use std::time::{Duration, Instant};
+
+use driftless_core::endpoint::Side;
+use driftless_core::error::{Error, Result};
+use driftless_engine::retry::{self, Reaction};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::config::{Config, Enabled};
+use crate::ops::route::open;
+use crate::ops::shared::{Reader, leader};
+use crate::ops::stopping;
+
+/// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
+const STEADY: Duration = Duration::from_secs(60);
+
+/// Captures every configured source until told to stop.
+///
+/// # Errors
+/// The first error that stopped a capture. It is returned once all captures have ended.
+pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()> {
+    let mut readers: Vec<(String, Reader)> = Vec::new();
+    for pipeline in &config.pipelines {
+        if pipeline.journal.enabled == Enabled::Off {
+            return Err(Error::config(format!(
+                "cannot capture {}: the pipeline has no journal; remove `enabled: false` from its `journal`",
+                pipeline.name
+            )));
+        }
+        let name = leader(config, pipeline);
+        if readers.iter().any(|(known, _)| known == name) {
+            continue;
+        }
+        let opened = open(config, pipeline, Side::Source)?;
+        let source = opened.source.zip(opened.followed);
+        let source = source.ok_or_else(|| Error::bug(format!("cannot capture {name}: no source is open")))?;
+        readers.push((name.to_owned(), Reader::alone(config, pipeline, name, source)?));
+    }
+    let mut running = JoinSet::new();
+    for (name, reader) in readers {
+        running.spawn(capture_with_retries(name, reader, config.timing.periods.retry, stop.clone()));
+    }
+    let mut first = Ok(());
+    while let Some(ended) = running.join_next().await {
+        let result = ended.unwrap_or_else(|_| Err(Error::bug("cannot capture a source: its task has panicked")));
+        if let (Err(error), false) = (&result, running.is_empty()) {
+            tracing::error!(%error, "a capture has stopped; the others continue");
+        }
+        first = first.and(result);
+    }
+    first
+}
+
+/// Captures one source, and retries after temporary errors. `longest` caps the pause between two attempts.
+async fn capture_with_retries(
+    name: String,
+    reader: Reader,
+    longest: Duration,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
+    let (mut failures, mut has_worked) = (0, false);
+    loop {
+        tracing::info!(source = name, "capturing into the journal");
+        let begun = Instant::now();
+        let ended = tokio::select! {
+            biased;
+            () = stopping(&mut stop) => None,
+            ended = reader.capture() => ended.err(),
+        };
+        let Some(error) = ended else { return reader.stop().await };
+        let was_steady = begun.elapsed() > STEADY;
+        has_worked |= was_steady;
+        failures = if was_steady { 1 } else { failures + 1 };
+        let pause = match retry::of_attempt(error.fault(), failures, has_worked, longest) {
+            Reaction::Stop => {
+                drop(reader.stop().await);
+                return Err(error.during(format!("capture {name}")));
+            }
+            // The journal records the gap, and the capture continues after it.
+            Reaction::Resync => retry::pause(failures, longest),
+            Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
+        };
+        tracing::warn!(source = name, %error, ?pause, "capturing failed; retrying after a pause");
+        tokio::select! {
+            biased;
+            () = stopping(&mut stop) => return reader.stop().await,
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! `check`: finds problems before a pipeline runs. Changes nothing.
+//!
+//! One error does not hide another: after an error, `check` continues with every other check that is still possible.
+
+use driftless_core::endpoint::{Endpoint, Side};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Finding, Layout, Level, Owner, Slice, StreamRecord};
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::preflight::{self, refusals};
+use driftless_engine::status::Shared;
+use futures_util::future::join_all;
+
+use crate::config::{Config, Pipeline, Snapshot};
+use crate::ops::cost::cost;
+use crate::ops::objects::{self, ObjectRoute};
+use crate::ops::outcome::{CheckResult, Policy};
+use crate::ops::route::{Route, open};
+use crate::ops::status::inspect;
+use crate::ops::{owner, pair, shared, work};
+
+/// Returns all findings, for every pipeline of the configuration.
+pub async fn check(config: &Config) -> Vec<CheckResult> {
+    let mut all = Vec::new();
+    for siblings in config.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)) {
+        all.extend(merged(join_all(siblings.iter().map(|pipeline| check_pipeline(config, pipeline))).await));
+    }
+    for pipeline in &config.object_pipelines {
+        let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+        match ObjectRoute::open(config, pipeline) {
+            Ok(route) => {
+                let found = waiting(format!("the listings of {}", pipeline.name), objects::check::check(&route)).await;
+                found.into_iter().for_each(|(side, finding)| findings.add_all(side, vec![finding]));
+            }
+            Err(error) => findings.error("", &error),
+        }
+        all.extend(findings.list);
+    }
+    all
+}
+
+async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    match Route::open(config, pipeline) {
+        Ok(route) => {
+            let what = format!("`src` and `dst` of {} to answer", pipeline.name);
+            waiting(what, findings.check_route(config, route, pipeline)).await;
+        }
+        Err(error) => findings.report_open_errors(&error, config, pipeline),
+    }
+    findings.add_all("journal", shared::findings(config, pipeline));
+    findings.list
+}
+
+/// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
+fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
+    let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
+    let mut all: Vec<CheckResult> = Vec::new();
+    for finding in siblings.into_iter().flatten() {
+        let what = general(&finding);
+        match all.iter_mut().find(|known| known.name != finding.name && general(known) == what) {
+            Some(known) => (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what),
+            None => all.push(finding),
+        }
+    }
+    all
+}
+
+/// Returns the minimal IAM policy of each side that has one.
+///
+/// # Errors
+/// Config, if a pipeline cannot be opened.
+pub fn policies(config: &Config) -> Result<Vec<Policy>> {
+    let mut all = Vec::new();
+    // All slices of a pipeline need the same policies.
+    for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {
+        let route = Route::open(config, pipeline)?;
+        let servers = (route.sink.layout == Layout::Teleport).then(|| route.sink.server_policy()).flatten();
+        let policies = [("src", route.source.policy()), ("dst", route.sink.policy()), ("auth_servers", servers)];
+        for (side, policy) in policies {
+            let side = side.to_owned();
+            all.extend(policy.map(|policy| Policy { name: pipeline.name.clone(), side, policy }));
+        }
+    }
+    all.extend(config.object_pipelines.iter().flat_map(objects::check::policies));
+    Ok(all)
+}
+
+/// Collects the findings of one pipeline.
+struct Findings {
+    name: String,
+    list: Vec<CheckResult>,
+    /// The sides for which a request failed.
+    failed: Vec<String>,
+}
+
+impl Findings {
+    fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
+        let (name, side, what, advice) = (self.name.clone(), side.to_owned(), what.into(), advice.to_owned());
+        // A check of the destination may also ask the source, and find the same error again.
+        if severity != Level::Error || !self.list.iter().any(|known| known.what == what) {
+            self.list.push(CheckResult { name, side, severity, what, advice });
+        }
+    }
+
+    fn error(&mut self, side: &str, error: &Error) {
+        self.failed.push(side.to_owned());
+        self.add(side, Level::Error, error.to_string(), "");
+    }
+
+    /// Reports why a pipeline cannot be opened. Opens source and destination separately, and reports the error of each
+    /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
+    fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
+        let before = self.list.len();
+        for side in [Side::Source, Side::Sink] {
+            if let Err(error) = open(config, pipeline, side) {
+                self.error(&side.to_string(), &error);
+            }
+        }
+        if self.list.len() == before {
+            self.error("", error);
+        }
+    }
+
+    async fn check_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
+        if let Err(error) = route.local.may_make() {
+            self.error("", &error);
+        }
+        self.check_side("src", &route.source).await;
+        if self.has_no_errors("src") {
+            self.check_source(&route.source).await;
+        }
+        self.check_side("dst", &route.sink).await;
+        // A destination that does not exist yet holds nothing to check.
+        if !self.has_no_errors("dst") || !route.sink.has_database().await.unwrap_or(true) {
+            return;
+        }
+        if self.has_answered("src")
+            && let Err(error) = route.connect().await
+        {
+            return self.error("", &error);
+        }
+        let record = inspect(&route).await;
+        self.check_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
+        let record = match record {
+            Ok(record) => record,
+            Err(error) => return self.error("dst", &error),
+        };
+        match &record {
+            Some(record) => self.check_record(&route, record).await,
+            None => self.check_contents(&route.sink, pipeline).await,
+        }
+        self.refusals(&route, config, pipeline, record.as_ref()).await;
+        for (side, finding) in pair::warnings(&route).await {
+            self.add_all(side, vec![finding]);
+        }
+        if self.has_no_errors("src") {
+            self.check_unseen("src", &route.source).await;
+            self.check_unseen("dst", &route.sink).await;
+        }
+        if self.has_answered("src") {
+            self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
+        }
+    }
+
+    /// Warns of data on one side that driftless does not copy, or that `verify` does not compare.
+    async fn check_unseen(&mut self, name: &str, side: &Endpoint) {
+        match side.unseen(false).await {
+            Err(error) => self.error(name, &error),
+            Ok(all) => all.iter().for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
+        }
+    }
+
+    /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
+    async fn refusals(&mut self, route: &Route, config: &Config, pipeline: &Pipeline, record: Option<&StreamRecord>) {
+        let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
+        let (_stop, stopped) = tokio::sync::watch::channel(false);
+        let pipeline = work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), stopped);
+        let found = match pipeline {
+            Ok(pipeline) => refusals::refusals(&pipeline, record).await,
+            Err(error) => return self.error("", &error),
+        };
+        let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
+        let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();
+        if self.has_answered("src") {
+            self.add_all("src", source);
+        }
+        self.add_all("dst", found.sink);
+    }
+
+    /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
+    /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
+    async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
+        let (source, sink) = (&route.source, &route.sink);
+        let needs_scan = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
+        let Some((store, limit)) = source.store.as_ref().filter(|_| needs_scan).zip(sink.limit()) else { return };
+        if let Err(error) = sink.measure().await {
+            return self.error("dst", &error);
+        }
+        let cost = match cost(store.as_ref(), route.converter.as_ref(), sink).await {
+            Ok(cost) => cost,
+            Err(error) => return self.error("src", &error),
+        };
+        if cost.too_large > 0 {
+            let named = cost.named.join(", ");
+            let what = format!(
+                "{} items are larger than the destination takes ({limit}), so the copy leaves them out: {named}",
+                cost.too_large
+            );
+            self.add("dst", Level::Warning, what, "make them smaller at the source, or name them in `exclude`");
+        }
+        if let Some(units) = cost.units.filter(|_| is_first) {
+            let what = format!("a first copy writes {} items and takes {units} write units", cost.items);
+            self.add("dst", Level::Note, what, "");
+        }
+    }
+
+    /// Returns whether no request to this side has failed.
+    fn has_answered(&self, side: &str) -> bool {
+        !self.failed.iter().any(|failed| failed == side)
+    }
+
+    /// Returns whether a side has no errors so far. After an error, further checks would only repeat it.
+    fn has_no_errors(&self, side: &str) -> bool {
+        !self.list.iter().any(|finding| finding.side == side && finding.severity == Level::Error)
+    }
+
+    /// Adds the findings that the backend itself reports about a side.
+    async fn check_side(&mut self, name: &str, side: &Endpoint) {
+        match side.findings().await {
+            Err(error) => self.error(name, &error),
+            Ok(findings) => self.add_all(name, findings),
+        }
+    }
+
+    fn add_all(&mut self, side: &str, findings: Vec<Finding>) {
+        for finding in findings {
+            self.add(side, finding.level, finding.what, &finding.advice);
+        }
+    }
+
+    /// Checks that the source can report its head and its tables.
+    async fn check_source(&mut self, source: &Endpoint) {
+        if let Some(source) = &source.source
+            && let Err(error) = source.head().await
+        {
+            return self.error("src", &error);
+        }
+        if let Some(store) = &source.store
+            && let Err(error) = store.tables().await
+        {
+            self.error("src", &error);
+        }
+    }
+
+    /// Reports an error if a cluster runs on the destination.
+    async fn check_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
+        let Some(guard) = route.guard() else { return };
+        if let Err(error) = guard.admit(record).await
+            && error.fault() == Fault::Live
+        {
+            self.error("dst", &error);
+        }
+    }
+
+    /// Reports what `run` will do to the data in a destination that has no record of this stream.
+    async fn check_contents(&mut self, sink: &Endpoint, pipeline: &Pipeline) {
+        // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
+        // that holds data.
+        if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
+            return;
+        }
+        let extra = if pipeline.is_audit { "keeps" } else { "removes" };
+        let what =
+            format!("holds data: `run` overwrites what differs from the source, and {extra} what the source lacks");
+        self.add("dst", Level::Note, format!("{} {what}", sink.describe()), "");
+    }
+
+    async fn check_record(&mut self, route: &Route, record: &StreamRecord) {
+        if !route.keeps_lanes && record.scope.lanes != route.scope.lanes {
+            let what = format!(
+                "the pipeline has {} lanes, and `lanes` is now {}; `run` changes the number after it has written all \
+                 received changes",
+                record.scope.lanes, route.scope.lanes
+            );
+            self.add("dst", Level::Note, what, "");
+        }
+        if record.scope.extent != route.scope.extent {
+            let what = "the choice of what to copy (`tables`, `include`, `exclude`, `drop`, `replace`) has changed; \
+                        the next `run` resyncs the copy";
+            self.add("dst", Level::Warning, what, "");
+        }
+        // Several processes share the partitions of a topic.
+        if route.source.topic().is_none()
+            && let Some(owner) = self.live_owner(route, record).await
+        {
+            let what = format!("another process runs the pipeline ({})", owner.0);
+            self.add("dst", Level::Warning, what, "`run` would stand by; `run --takeover` takes over at once");
+        }
+    }
+
+    /// Returns the stream's owner if it is still running. Ignores an owner that uses the same state directory as this
+    /// process.
+    async fn live_owner(&self, route: &Route, record: &StreamRecord) -> Option<Owner> {
+        if owner::peek(&route.local).as_ref() == Some(&record.owner) {
+            return None;
+        }
+        tokio::time::sleep(route.timing.limits.owner_watch).await;
+        let later = inspect(route).await.ok()??;
+        (later.activity() != record.activity()).then_some(later.owner)
+    }
+}
+
+/// Returns whether a destination has any row within the stream's tables.
+async fn holds_data(sink: &Endpoint) -> Result<bool> {
+    let Some(store) = &sink.store else { return Ok(false) };
+    for range in store.ranges(1).await? {
+        if preflight::has_rows(&**store, &range).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,75 @@
+//! `clone`: makes one complete copy of each configured pipeline, one after the other, and exits.
+
+use std::time::Instant;
+
+use driftless_core::error::Result;
+use driftless_core::telemetry::waits::{of_stream, waiting};
+use driftless_engine::phase::copy_once;
+use driftless_engine::pipeline::Pipeline as Work;
+use driftless_engine::status::Shared;
+use tokio::sync::watch;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::outcome::Copied;
+use crate::ops::promote::mark;
+use crate::ops::route::Route;
+use crate::ops::{owner, pair, stopping, work};
+
+/// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
+///
+/// # Errors
+/// The error that ended the copy.
+pub(super) async fn once(mut work: Work, route: &Route, pipeline: &Pipeline) -> Result<Option<copy_once::Copied>> {
+    let sides = work::sides(route, pipeline.lag_budget)?;
+    (work.source_store, work.sink_store) = (sides.source_store, sides.sink_store);
+    work.run_once().await
+}
+
+/// Copies one pipeline. Returns `None` if told to stop before the end. The next `clone` then continues this copy.
+///
+/// # Errors
+/// The error that ended the copy, with what an operator must do about it.
+pub async fn copy(
+    config: &Config,
+    pipeline: &Pipeline,
+    takeover: bool,
+    status: Shared,
+    mut stop: watch::Receiver<bool>,
+) -> Result<Option<Copied>> {
+    let mut route = Route::open(config, pipeline)?;
+    let begun = Instant::now();
+    let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.stream))?;
+    let connect = async {
+        let sides = waiting("the source and the destination to answer", route.connect());
+        of_stream(pipeline.name.as_str().into(), sides).await?;
+        route.warn_of_unseen().await;
+        pair::warn(&route, Vec::new()).await;
+        Result::Ok(())
+    };
+    tokio::select! {
+        connected = Box::pin(connect) => connected?,
+        () = stopping(&mut stop) => return Ok(None),
+    }
+    let owner = ownership.owner().clone();
+    let demotion = Some(mark::demotion(&route, &owner)?);
+    let work = Work { demotion, ..work::pipeline(&route, config, pipeline, owner, takeover, status, stop)? };
+    let Some(copied) = once(work, &route, pipeline).await? else { return Ok(None) };
+    if copied.kept > 0 {
+        tracing::warn!(
+            stream = %route.stream,
+            kept = copied.kept,
+            "kept items that only the destination has; `prune: true` removes them"
+        );
+    }
+    Ok(Some(Copied {
+        name: pipeline.name.clone(),
+        items: copied.items,
+        written: copied.written,
+        removed: copied.removed,
+        bytes: copied.bytes,
+        seconds: begun.elapsed().as_secs_f64(),
+        skipped_expired: copied.skipped_expired,
+        skipped_excluded: copied.skipped_excluded,
+        skipped_unstorable: copied.skipped_unstorable,
+    }))
+}

@@ -1,0 +1,348 @@
+//! `drill`: rehearses a failover. Starts the user's own `teleport` on a scratch copy, and measures how long that takes.
+//!
+//! 1. Copy the destination into a new SQLite backend on this machine.
+//! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
+//! 3. Check that the server has kept the copied cluster: its name, authorities and users.
+//! 4. Stop the server, and remove everything.
+//!
+//! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
+//! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Layout;
+use driftless_core::yaml::Process;
+use driftless_engine::status::Shared;
+use driftless_teleport::cluster::{self, Contents};
+use driftless_teleport::filter::classes::Class;
+use serde::Serialize;
+use tokio::sync::watch;
+use tracing::instrument::WithSubscriber as _;
+use tracing::subscriber::NoSubscriber;
+
+use crate::config::{self, Config, Pipeline};
+use crate::ops::copy::copy;
+use crate::ops::local::Local;
+use crate::ops::promote::{self, Receipt};
+use crate::ops::route::Route;
+use crate::ops::{owner, stopping};
+use crate::registry::bodies;
+
+/// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
+const TIMEOUT: Duration = Duration::from_secs(3 * 60);
+/// LIMIT: how long an auth server may take to stop, before driftless kills it.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the auth server is ready.
+const POLL: Duration = Duration::from_millis(500);
+/// LIMIT: how many characters of the server's last error to show.
+const SHOWN: usize = 300;
+
+/// A shell script that runs its arguments as a command, and stops that command when standard input closes. The input is
+/// a pipe from driftless. So the auth server ends when driftless ends, even after `kill -9`.
+const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- </dev/null"#;
+
+/// The only environment variables that the auth server gets. Others could hold passwords, or lead to other systems.
+const ENVIRONMENT: [&str; 2] = ["HOME", "PATH"];
+
+/// The auth server that a rehearsal starts.
+#[derive(Clone, Copy, Debug)]
+pub struct Program<'p> {
+    /// The `teleport` program.
+    pub teleport: &'p Path,
+    /// The license file, which Teleport Enterprise needs.
+    pub license: Option<&'p Path>,
+}
+
+/// Result of a rehearsal. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub struct Rehearsal {
+    /// Stream name.
+    pub pipeline: String,
+    /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
+    pub passed: bool,
+    /// Why the rehearsal failed, in one sentence each.
+    pub problems: Vec<String>,
+    /// What the operator should know, in one sentence each.
+    pub warnings: Vec<String>,
+    /// What the destination holds.
+    #[serde(flatten)]
+    pub contents: Contents,
+    /// Seconds from the start of the auth server until it was ready.
+    pub start_seconds: f64,
+    /// Seconds that the whole rehearsal took.
+    pub seconds: f64,
+}
+
+/// Rehearses the failover of one pipeline.
+///
+/// # Errors
+/// Config, if `teleport` cannot be started, or if another `drill` of this pipeline runs. Transient, if told to stop.
+/// Otherwise the error of the destination.
+pub async fn drill(
+    config: &Config,
+    pipeline: &Pipeline,
+    program: Program<'_>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<Rehearsal> {
+    let begun = Instant::now();
+    let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
+    if pipeline.dst.layout() != Layout::Teleport {
+        return Err(refused("the pipeline copies tables, and `drill` needs the copy of a Teleport cluster".to_owned()));
+    }
+    let version = Command::new(program.teleport).arg("version").stdin(Stdio::null()).output();
+    version.map_err(|error| {
+        refused(format!(
+            "{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
+            program.teleport.display(),
+            error.kind()
+        ))
+    })?;
+    let Receipt { contents, refusals, warnings, .. } = promote::preview(config, pipeline).await?;
+    let mut rehearsal = Rehearsal {
+        pipeline: pipeline.name.clone(),
+        passed: false,
+        problems: refusals.into_iter().chain(unusable(&contents)).collect(),
+        warnings,
+        contents,
+        start_seconds: 0.0,
+        seconds: 0.0,
+    };
+    if rehearsal.problems.is_empty() {
+        let local = Local::new(&config.state_dir.join(&pipeline.name), "drill");
+        let Some(_lock) = owner::acquire(&local)? else {
+            return Err(refused("another `drill` of this pipeline is running; wait until it ends".to_owned()));
+        };
+        let scratch = Scratch::new(&local)?;
+        let config = scratch.copy(pipeline, stop.clone()).await?;
+        tokio::select! {
+            biased;
+            () = stopping(&mut stop) => return Err(stopped()),
+            done = scratch.rehearse(&config, program, &mut rehearsal) => done?,
+        }
+        scratch.remove()?;
+    }
+    rehearsal.passed = rehearsal.problems.is_empty();
+    rehearsal.seconds = begun.elapsed().as_secs_f64();
+    Ok(rehearsal)
+}
+
+fn stopped() -> Error {
+    Error::transient("the drill was stopped before its end; its files are removed")
+}
+
+/// The folder with the scratch copy and the server's files. Removed when this value is dropped.
+struct Scratch {
+    dir: PathBuf,
+}
+
+impl Scratch {
+    /// Creates an empty folder. Removes what an earlier `drill` has left there.
+    fn new(local: &Local) -> Result<Self> {
+        let failed = |error| Error::config(format!("cannot create {}", local.dir().display())).because(error);
+        let dir = std::path::absolute(local.file("scratch")).map_err(failed)?;
+        if dir.exists() {
+            fs::remove_dir_all(&dir).map_err(failed)?;
+        }
+        fs::create_dir(&dir).map_err(failed)?;
+        Ok(Self { dir })
+    }
+
+    /// Copies the destination of `pipeline` here. Returns a configuration whose source is the scratch copy.
+    async fn copy(&self, pipeline: &Pipeline, stop: watch::Receiver<bool>) -> Result<Config> {
+        let side = |name| format!("{{ type: sqlite, path: {:?} }}", self.dir.join(name).display().to_string());
+        // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
+        let text = format!(
+            "name: drill\nsrc: {}\ndst: {}\nstate_dir: {:?}\ndrop: [presence, integrations]\n",
+            side("backend"),
+            side("none"),
+            self.dir.join("state").display().to_string()
+        );
+        let mut config = config::parse("the configuration of a drill", &text, &Process)?;
+        let [scratch] = &mut config.pipelines[..] else { return Err(Error::bug("a drill needs exactly one pipeline")) };
+        let none = std::mem::replace(&mut scratch.dst, Arc::clone(&scratch.src));
+        scratch.src = Arc::clone(&pipeline.dst);
+        let copying = copy(&config, &config.pipelines[0], false, Shared::new(&pipeline.name), stop);
+        // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
+        let copied = copying.with_subscriber(NoSubscriber::default()).await?;
+        copied.ok_or_else(stopped)?;
+        let scratch = &mut config.pipelines[0];
+        scratch.src = std::mem::replace(&mut scratch.dst, none);
+        Ok(config)
+    }
+
+    /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
+    async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
+        let route = Route::open(config, &config.pipelines[0])?;
+        let Some(store) = &route.whole_source else { return Err(Error::bug("cannot open the drill's scratch copy")) };
+        let bodies = bodies(route.source.backend)?;
+        // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
+        let copy = cluster::read(&**store, &*bodies).await?;
+        let begun = Instant::now();
+        let mut server = Server::start(program, &self.dir, &copy.cluster)?;
+        let problem = server.until_ready(&route).await;
+        rehearsal.start_seconds = begun.elapsed().as_secs_f64();
+        drop(server);
+        if let Some(problem) = problem {
+            rehearsal.problems.push(problem);
+            return Ok(());
+        }
+        let running = cluster::read(&**store, &*bodies).await?;
+        rehearsal.problems.extend(differences(&copy, &running));
+        rehearsal.warnings.extend(created_authorities(&copy, &running));
+        Ok(())
+    }
+
+    /// Removes the folder.
+    fn remove(&self) -> Result<()> {
+        let folder = self.dir.parent().unwrap_or(&self.dir);
+        fs::remove_dir_all(folder).map_err(|error| {
+            let what = format!("cannot remove {}; remove it by hand, because it holds private keys", folder.display());
+            Error::transient(what).because(error)
+        })
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // If this fails, the next `drill` or `forget` removes the folder.
+        drop(self.remove());
+    }
+}
+
+/// A running auth server. Dropping this value stops it.
+struct Server {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Server {
+    fn start(program: Program<'_>, dir: &Path, cluster: &str) -> Result<Self> {
+        let failed = |error: io::Error| Error::transient("cannot start an auth server for the drill").because(error);
+        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).map_err(failed)?;
+        let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
+        fs::write(&file, settings(dir, &port.to_string(), cluster, program.license)).map_err(failed)?;
+        let output = File::create(&log).map_err(failed)?;
+        let mut command = Command::new("sh");
+        command.args(["-c", START, "sh"]).arg(program.teleport).args(["start", "-c"]).arg(&file);
+        command.env_clear().envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        // Use a separate process group. Otherwise a closing terminal sends SIGHUP, and Teleport restarts itself.
+        command.process_group(0);
+        command.stdin(Stdio::piped()).stdout(output.try_clone().map_err(failed)?).stderr(output);
+        Ok(Self { process: command.spawn().map_err(failed)?, log })
+    }
+
+    /// Waits until the server has written its heartbeat into the source of `route`. Returns the problem if it does not.
+    async fn until_ready(&mut self, route: &Route) -> Option<String> {
+        let begun = Instant::now();
+        let guard = route.guard()?;
+        while begun.elapsed() < TIMEOUT {
+            // An error means that the server has locked its database, so look again.
+            if guard.source_servers().await.is_ok_and(|servers| !servers.is_empty()) {
+                return None;
+            }
+            if let Ok(Some(status)) = self.process.try_wait() {
+                return Some(format!("the auth server ended with {status}: {}", self.last_error()));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Some(format!("the auth server was not ready after {} s: {}", TIMEOUT.as_secs(), self.last_error()))
+    }
+
+    /// Returns the end of the server's log, from its last error on.
+    fn last_error(&self) -> String {
+        let log = fs::read(&self.log).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let log = log.trim_end();
+        let begin = log.rfind("ERROR").or_else(|| log.rfind('\n')).unwrap_or_default();
+        // Leave out line ends and colours.
+        let words = log[begin..].split_whitespace().collect::<Vec<_>>().join(" ");
+        let plain = words.split('\x1b').enumerate().map(|(index, part)| match part.split_once('m') {
+            Some((_, rest)) if index > 0 => rest,
+            _ => part,
+        });
+        plain.flat_map(str::chars).take(SHOWN).collect()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop(self.process.stdin.take());
+        let begun = Instant::now();
+        while begun.elapsed() < STOP_TIMEOUT && matches!(self.process.try_wait(), Ok(None)) {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        // Both calls fail if the server has already ended.
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
+
+/// Returns the `teleport.yaml` of an auth server that uses the backend in `dir`.
+fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) -> String {
+    let path = |name| serde_json::Value::from(dir.join(name).display().to_string());
+    let license = license.map(|file| format!("  license_file: {:?}\n", file.display().to_string())).unwrap_or_default();
+    let cluster = serde_json::Value::from(cluster);
+    format!(
+        "version: v3\n\
+         teleport:\n\
+         \x20 nodename: driftless-drill\n\
+         \x20 data_dir: {}\n\
+         \x20 storage: {{ type: sqlite, path: {} }}\n\
+         auth_service:\n\
+         \x20 enabled: true\n\
+         \x20 listen_addr: {address}\n\
+         \x20 cluster_name: {cluster}\n\
+         {license}\
+         proxy_service: {{ enabled: false }}\n\
+         ssh_service: {{ enabled: false }}\n",
+        path("data"),
+        path("backend")
+    )
+}
+
+/// Reports the authorities that a drill cannot use, because their keys are in a key management service.
+fn unusable(contents: &Contents) -> Option<String> {
+    let kinds = contents.kept_elsewhere();
+    (!kinds.is_empty()).then(|| {
+        format!("a drill cannot use the private keys of {}: they are in a key management service", kinds.join(", "))
+    })
+}
+
+/// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.
+fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
+    let mut all = Vec::new();
+    if copy.cluster != running.cluster {
+        all.push(format!("the auth server runs the cluster {}, not {}", running.cluster, copy.cluster));
+    }
+    let replaced = copy.authorities.iter().filter(|one| !running.authorities.contains(one));
+    all.extend(
+        replaced.map(|one| format!("the auth server has changed the {} authority of {}", one.kind, one.cluster)),
+    );
+    let users = |contents: &Contents| contents.classes.get(Class::Users.name()).copied().unwrap_or_default();
+    // Users of a single sign-on expire, so a few may be missing.
+    if users(running) < users(copy) / 2 {
+        all.push(format!("the auth server has {} users, and the copy has {}", users(running), users(copy)));
+    }
+    all
+}
+
+/// Returns a warning if the server has created types of authorities that the copy lacked.
+fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
+    let new = running.authorities.iter().filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
+    let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
+    (!kinds.is_empty()).then(|| {
+        format!(
+            "the auth server created these certificate authorities, which the copy lacks: {}; that is normal if its \
+             version is newer than that of your cluster",
+            kinds.join(", ")
+        )
+    })
+}

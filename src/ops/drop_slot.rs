@@ -1,0 +1,70 @@
+//! `drop-slot`: removes the slot and publication that a pipeline has at its PostgreSQL source.
+//!
+//! Use it for a pipeline that will not run again: the server then stops keeping its log for the pipeline. The
+//! destination is not touched.
+
+use std::collections::BTreeSet;
+
+use driftless_core::endpoint::Side;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Finding, Level};
+
+use crate::config::{Config, Pipeline};
+use crate::ops::control::{self, Request};
+use crate::ops::local::Local;
+use crate::ops::outcome::Dropped;
+use crate::ops::route::open;
+use crate::ops::shared::leader;
+use crate::ops::unchosen_readers;
+
+/// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
+///
+/// # Errors
+/// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
+/// the same slot, or there are several slots and `named` is false.
+pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
+    let slots: BTreeSet<&str> = config.pipelines.iter().map(|pipeline| leader(config, pipeline)).collect();
+    if slots.len() > 1 && !named {
+        let names: Vec<_> = config.pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
+        return Err(Error::config(format!(
+            "cannot drop a slot: the configuration has several pipelines: {}; choose one with `-p`",
+            names.join(", ")
+        )));
+    }
+    let mut done = Vec::new();
+    for pipeline in &config.pipelines {
+        refuse_shared(config, pipeline)?;
+        let name = &pipeline.name;
+        let local = Local::new(&config.state_dir, name);
+        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(Some(_))) {
+            let what = format!("cannot drop the slot of {name}: a process runs this pipeline; stop it first");
+            return Err(Error::config(what));
+        }
+    }
+    for slot in slots {
+        let Some(pipeline) = config.pipelines.iter().find(|pipeline| leader(config, pipeline) == slot) else {
+            continue;
+        };
+        // Open the source only: a destination that no longer exists is a good reason to drop a slot.
+        for Finding { level, what, advice } in open(config, pipeline, Side::Source)?.drop_slot().await? {
+            done.push(Dropped { name: pipeline.name.clone(), what, advice, stays: level == Level::Error });
+        }
+    }
+    Ok(done)
+}
+
+/// Fails if other pipelines still use the slot. Pipelines with the same source share its slot.
+fn refuse_shared(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    let others = unchosen_readers(config, pipeline);
+    if others.is_empty() {
+        return Ok(());
+    }
+    let all: Vec<String> = pipeline.shares.iter().map(|name| format!("-p {name}")).collect();
+    Err(Error::config(format!(
+        "cannot drop the slot of {}: other pipelines also use it: {}; to drop the slot anyway, name all its pipelines: \
+         `{}`; to stop only this pipeline, remove it from the configuration",
+        pipeline.name,
+        others.join(", "),
+        all.join(" ")
+    )))
+}

@@ -1,0 +1,105 @@
+//! `forget`: removes everything that driftless keeps for pipelines that will not run again.
+//!
+//! Invariant: all pipelines are checked before anything is removed, because they may share a journal.
+
+use std::fs::{self, File};
+use std::io;
+
+use driftless_core::error::{Error, Result};
+
+use crate::config::{Config, Pipeline};
+use crate::ops::local::Local;
+use crate::ops::owner::{self, Ownership};
+use crate::ops::promote::Source;
+use crate::ops::promote::seal::{drop_slot, release};
+use crate::ops::route::Route;
+use crate::ops::{replaced, shared, status, unchosen_readers};
+
+/// A pipeline that no process runs. No process can start it while this value lives.
+struct Idle<'c> {
+    pipeline: &'c Pipeline,
+    route: Route,
+    ownership: Ownership,
+    /// The journal's lock, which keeps `capture` from writing. `None` if the pipeline's folder has no journal.
+    journal: Option<File>,
+}
+
+/// Removes each pipeline's records at the destination, its slot, and its local folder, whose journal may hold the
+/// cluster's private keys. The copied data stays. Returns pairs of a pipeline's name and a sentence about what was
+/// removed.
+///
+/// # Errors
+/// Config, while a process runs one of the pipelines, or while another pipeline uses one of the journals.
+pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
+    let mut all = Vec::new();
+    for pipeline in &config.pipelines {
+        all.push(idle(config, pipeline).await?);
+    }
+    let mut objects = Vec::new();
+    for pipeline in &config.object_pipelines {
+        let (name, local) = (&pipeline.name, Local::new(&config.state_dir, &pipeline.name));
+        let runs = || Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
+        objects.push((name, owner::acquire(&local)?.ok_or_else(runs)?, local));
+    }
+    let mut done = Vec::new();
+    for Idle { pipeline, route, ownership, .. } in &all {
+        release(route, ownership.owner()).await?;
+        done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.describe())));
+        let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
+        done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
+        let slot = drop_slot(config, pipeline, route, Source::Answers).await;
+        done.extend(slot.map(|what| (pipeline.name.clone(), what)));
+    }
+    for Idle { pipeline, route, journal, .. } in &all {
+        done.push((pipeline.name.clone(), clear(&route.local, journal.is_some())?));
+    }
+    for (name, _ownership, local) in objects {
+        done.push((name.clone(), clear(&local, false)?));
+    }
+    Ok(done)
+}
+
+/// Checks that a pipeline may be removed, and keeps other processes from running it.
+async fn idle<'c>(config: &Config, pipeline: &'c Pipeline) -> Result<Idle<'c>> {
+    let (name, route) = (&pipeline.name, Route::open(config, pipeline)?);
+    let refused = |why: &str| Error::config(format!("cannot forget {name}: {why}"));
+    route.refuse_other_sides()?;
+    let others = unchosen_readers(config, pipeline);
+    if !others.is_empty() && shared::leader(config, pipeline) == name {
+        let others = others.join(", ");
+        return Err(refused(&format!(
+            "its journal also belongs to {others}; to forget all of them, name each with `-p`"
+        )));
+    }
+    if status::is_running(&route).await? {
+        return Err(refused("a process runs this pipeline; stop it first"));
+    }
+    let ownership = owner::acquire_or_fail(&route.local, &format!("forget {name}"))?;
+    let journal = route.local.lock_journal().map_err(|_| refused("a process writes its journal; stop it first"))?;
+    Ok(Idle { pipeline, route, ownership, journal })
+}
+
+/// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
+/// a sentence about what was removed.
+fn clear(local: &Local, has_journal: bool) -> Result<String> {
+    let folder = local.dir();
+    let failed = |error: io::Error| Error::config(format!("cannot remove {}", folder.display())).because(error);
+    let mut kept = "";
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name() == replaced::FILE {
+            kept = replaced::FILE;
+        } else if entry.path().is_dir() {
+            fs::remove_dir_all(entry.path()).map_err(failed)?;
+        } else {
+            fs::remove_file(entry.path()).map_err(failed)?;
+        }
+    }
+    let journal = if has_journal { ", with its journal" } else { "" };
+    let removed = format!("removed its folder {}{journal}", folder.display());
+    if !kept.is_empty() {
+        return Ok(format!("{removed}, except {kept}: it may be the only copy of items that driftless has replaced"));
+    }
+    fs::remove_dir(folder).map_err(failed)?;
+    Ok(removed)
+}

@@ -1,0 +1,126 @@
+//! Runs the stream of one slice (a partition of a topic) whenever the consumer group assigns the slice to this process.
+//!
+//! The group only distributes the work. The claim in the destination decides which process may write. So no harm is
+//! done if two processes both believe that a slice is theirs.
+
+use std::time::Duration;
+
+use driftless_core::endpoint::Topic;
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::Assignment;
+use driftless_engine::report;
+use driftless_engine::status::{Shared, State, Status};
+use tokio::sync::watch;
+
+use crate::ops::stopping;
+
+/// LIMIT: how long this process pauses after another process has claimed the stream. The consumer group may have
+/// reassigned the slice while this process was suspended. The pause gives the group time to report the reassignment.
+const AFTER_FENCE: Duration = Duration::from_secs(3);
+
+/// One stream's membership in the consumer group.
+pub(super) struct Member<'a> {
+    topic: &'a dyn Topic,
+    assignment: watch::Receiver<Assignment>,
+    status: &'a Shared,
+    stop: watch::Receiver<bool>,
+}
+
+impl<'a> Member<'a> {
+    /// Joins the group.
+    pub(super) fn join(topic: &'a dyn Topic, status: &'a Shared, stop: watch::Receiver<bool>) -> Result<Self> {
+        Ok(Self { topic, assignment: topic.join()?, status, stop })
+    }
+
+    /// Waits until the slice is assigned to this process. Returns false if the process stops or has left the group.
+    pub(super) async fn wait(&mut self) -> bool {
+        loop {
+            let assignment = self.assignment.borrow_and_update().clone();
+            match assignment {
+                _ if *self.stop.borrow() => return false,
+                Assignment::Left => return false,
+                Assignment::Ours => {
+                    self.show(State::Stopped, "the consumer group has assigned this partition to this process", false);
+                    return true;
+                }
+                Assignment::Theirs => self.show(State::Standby, "another process applies this partition", true),
+                Assignment::Unknown(why) => self.show(State::Stopped, &why, false),
+            }
+            tokio::select! {
+                () = stopping(&mut self.stop) => return false,
+                changed = self.assignment.changed() => if changed.is_err() { return false },
+            }
+        }
+    }
+
+    /// Runs `stream`. Sets `halt` when the process stops or loses the slice.
+    ///
+    /// # Errors
+    /// The errors of `stream`, except `Fenced`.
+    pub(super) async fn run(
+        &mut self,
+        halt: watch::Sender<bool>,
+        stream: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let mut stream = std::pin::pin!(stream);
+        let is_lost = |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
+        let ended = tokio::select! {
+            ended = &mut stream => Some(ended),
+            () = stopping(&mut self.stop) => None,
+            _ = self.assignment.wait_for(is_lost) => None,
+        };
+        halt.send_replace(true);
+        let ended = match ended {
+            Some(ended) => ended,
+            None => stream.await,
+        };
+        match ended {
+            Err(error) if error.fault() == Fault::Fenced => {
+                tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
+                self.show(State::Standby, "another process has taken over this partition", true);
+                drop(tokio::time::timeout(AFTER_FENCE, stopping(&mut self.stop)).await);
+                self.warn_of_another_group();
+                Ok(())
+            }
+            ended => ended,
+        }
+    }
+
+    /// Warns if the group still assigns the slice to this process, although another process has claimed it. The other
+    /// process must be in a different consumer group. The two would take the slice from each other forever.
+    fn warn_of_another_group(&self) {
+        if *self.assignment.borrow() == Assignment::Ours && !*self.stop.borrow() {
+            tracing::warn!(
+                stream = self.status.get().name,
+                mend = "set the same `group` in `src` of all processes that write to this destination",
+                "a process of another consumer group applies this partition, too"
+            );
+        }
+    }
+
+    /// Leaves the consumer group, which stops all streams of this process. Call it when one partition has failed, too:
+    /// the group gives that partition to another process only after this process has left.
+    pub(super) async fn leave(self, has_failed: bool) {
+        if has_failed {
+            tracing::warn!(
+                stream = self.status.get().name,
+                "giving up all partitions of the topic, because one partition has failed"
+            );
+        }
+        self.topic.leave().await;
+    }
+
+    /// Sets the status of a stream that this process is not running. Resets all other fields except the name and the
+    /// counters, because they go stale when another process runs the stream.
+    fn show(&self, state: State, reason: &str, is_elsewhere: bool) {
+        self.status.forget_lag();
+        let status = self.status.update(|status| {
+            let Status { changes, gaps, repaired, left_out, .. } = *status;
+            let (name, reason) = (status.name.clone(), reason.to_owned());
+            *status =
+                Status { name, state, reason, is_elsewhere, changes, gaps, repaired, left_out, ..Status::default() };
+            status.clone()
+        });
+        report::status(&report::Gauges::new(&status.name), &status);
+    }
+}

@@ -1,0 +1,39 @@
+//! `init`: writes the configuration that copies all three backends of a Teleport cluster. It connects to nothing.
+
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::yaml::Process;
+use driftless_teleport::init::{Request, Written, configuration};
+
+use crate::config;
+
+/// Returns the [`configuration`] for a cluster, and saves it if the request names a file.
+///
+/// # Errors
+/// Those of [`configuration`]. Config, if the file exists.
+pub fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
+    let written = configuration(request, may_enable_streams)?;
+    config::parse("the new configuration", &written.text, &Process)?;
+    if let Some(file) = request.output {
+        save(file, &written.text)?;
+    }
+    Ok(written)
+}
+
+/// Creates the file with mode 0600. Fails if the file exists.
+fn save(path: &Path, text: &str) -> Result<()> {
+    let failed = format!("cannot write {}", path.display());
+    let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
+    let mut file = created.map_err(|error| match error.kind() {
+        ErrorKind::AlreadyExists => Error::config(format!("{failed}: the file exists; remove it, or name another one")),
+        _ => Error::config(&failed).because(error),
+    })?;
+    file.write_all(text.as_bytes()).map_err(|error| {
+        // Half a file may be a valid configuration that lacks a pipeline.
+        drop(std::fs::remove_file(path));
+        Error::transient(failed).because(error)
+    })
+}

@@ -1,0 +1,449 @@
+//! `journal ls`, `journal show` and `journal verify`: list, print and check what the journal of a source contains.
+//!
+//! These commands take no lock and change nothing, so another process may write the journal meanwhile. A journal that
+//! several pipelines follow is read once. Each command needs memory for one frame and one batch, however long the
+//! journal is.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps};
+use driftless_journal::past::Bound as Resolved;
+use driftless_journal::{
+    self, Cursor, Disk, Fetched, Keys, Note, Reader, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
+};
+use serde::Serialize;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::control::{self, Request};
+use crate::ops::local::Local;
+use crate::ops::shared::{Log, has_journal_data, is_journaled, unread};
+
+/// LIMIT: about how many bytes of changes are read at a time.
+const FILL: usize = 256 << 10;
+
+/// The contents of a journal.
+pub struct Listing {
+    /// The journal's name.
+    pub name: String,
+    /// The pipelines that follow the journal. Empty if no configured pipeline does.
+    pub pipelines: Vec<String>,
+    /// The journal's folder.
+    pub folder: String,
+    /// The journal's segments, the oldest first.
+    pub segments: Vec<SegmentInfo>,
+    /// The registered readers, each with the number of bytes that the journal keeps for it.
+    pub readers: Vec<(Cursor, u64)>,
+    /// The complete snapshots, the oldest first. An error if they could not be read.
+    pub snapshots: Result<Vec<Snapshot>>,
+}
+
+impl Listing {
+    /// Returns the readers that belong to no pipeline any more. The readers of a pipeline are named `<pipeline>`,
+    /// `<pipeline>-replay` and `<pipeline>-restore`.
+    pub fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
+        let follows = |name: &str| {
+            let mut rest = self.pipelines.iter().filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
+            rest.any(|rest| matches!(rest, "" | "-replay" | "-restore"))
+        };
+        self.readers.iter().map(|(reader, _)| reader).filter(move |reader| !follows(&reader.name))
+    }
+}
+
+/// Result of checking a journal.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Checked {
+    /// The journal's name.
+    pub name: String,
+    /// Whether nothing is damaged or missing.
+    pub sound: bool,
+    /// Number of segments when the check began.
+    pub segments: u64,
+    /// Number of undamaged frames.
+    pub frames: u64,
+    /// Number of changes in the undamaged frames.
+    pub changes: u64,
+    /// Number of snapshot items in the undamaged frames.
+    pub items: u64,
+    /// What is damaged or missing: one sentence for each finding, with segment, byte and frame.
+    pub damage: Vec<String>,
+    /// Whether the last write is incomplete, because it is still under way or was cut short by a crash. This is not
+    /// damage.
+    pub torn: bool,
+    /// Duration of the check in seconds.
+    pub seconds: f64,
+}
+
+/// A time or a position in a journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Bound {
+    /// A commit time.
+    Time(Micros),
+    /// A partition and a position in it. The partition may be `None` if the journal has only one.
+    Position(Option<PartitionId>, Position),
+}
+
+impl Bound {
+    /// Prepares the bound for a search in the journal. A position's partition defaults to the journal's only partition.
+    ///
+    /// # Errors
+    /// Config, if the position names no partition, and the journal has several or none yet.
+    pub(super) fn resolve(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Resolved> {
+        Ok(match self {
+            Self::Time(time) => Resolved::Time(*time),
+            Self::Position(Some(partition), position) => Resolved::Position(partition.clone(), position.clone()),
+            Self::Position(None, position) => Resolved::Position(only_partition(disk, keys)?, position.clone()),
+        })
+    }
+}
+
+/// Writes the bound in the form that `from_str` reads.
+impl std::fmt::Display for Bound {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Time(time) => match jiff::Timestamp::from_microsecond(*time) {
+                Ok(time) => write!(f, "{time}"),
+                Err(_) => write!(f, "{time} microseconds since 1970"),
+            },
+            Self::Position(Some(partition), position) => write!(f, "{partition}{position}"),
+            Self::Position(None, position) => write!(f, "{position}"),
+        }
+    }
+}
+
+impl std::str::FromStr for Bound {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if let Ok(time) = text.parse::<jiff::Timestamp>() {
+            return Ok(Self::Time(time.as_microsecond()));
+        }
+        let (partition, position) = text.split_at(text.rfind('@').unwrap_or(0));
+        // `status` writes a space between partition and position.
+        let partition = partition.trim_end();
+        let position = position.parse().map_err(|_| {
+            Error::config(format!(
+                "cannot read {text:?}: it is neither a time such as 2026-04-01T12:10:30Z nor a position such as @42"
+            ))
+        })?;
+        Ok(Self::Position((!partition.is_empty()).then(|| PartitionId::new(partition)), position))
+    }
+}
+
+/// The range of a journal to show.
+#[derive(Clone, Debug, Default)]
+pub struct Range {
+    /// Where to start: at this time, or after this position.
+    pub from: Option<Bound>,
+    /// Where to end: this time or position is still included.
+    pub until: Option<Bound>,
+}
+
+/// An entry that `journal show` prints.
+pub enum Entry<'a> {
+    /// A change, or an item of a snapshot.
+    Change(Change<'a>),
+    /// An event in the journal that is not a change, such as a gap or the start of a snapshot.
+    Note(&'a Note),
+}
+
+/// A change to show. Key and body are secret.
+pub struct Change<'a> {
+    /// The partition of the change.
+    pub partition: &'a PartitionId,
+    /// The position right after the change; `None` for an item of a snapshot.
+    pub position: Option<Position>,
+    /// Number of the snapshot that the item belongs to; `None` for a change of the source.
+    pub snapshot: Option<u64>,
+    /// Commit time at the source; 0 if unknown.
+    pub at: Micros,
+    /// The operation.
+    pub op: Op,
+    /// Name of the table. Empty in key-value layouts.
+    pub table: &'a str,
+    /// Key of the row.
+    pub key: &'a [u8],
+    /// Previous key of the row, if the change gave the row a new key.
+    pub before: Option<&'a [u8]>,
+    /// Body of the row, in the source backend's own encoding.
+    pub body: &'a [u8],
+}
+
+/// Returns the journals of the configured pipelines, each once. Skips pipelines without a journal, unless the user
+/// chose the pipelines by name (`named`).
+///
+/// # Errors
+/// Config, if no pipeline has a journal, or if a named pipeline has none.
+pub fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
+    let has = |pipeline: &&Pipeline| is_journaled(pipeline) || has_journal_data(config, pipeline);
+    let any = config.pipelines.iter().any(|pipeline| has(&pipeline));
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
+    for pipeline in config.pipelines.iter().filter(|pipeline| named || !any || has(pipeline)) {
+        let log = Log::of(config, pipeline)?;
+        if seen.insert(log.name.clone()) {
+            found.push(log);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns every journal of the configuration, and the journals in its `state_dir` that no pipeline reads any more.
+///
+/// # Errors
+/// Config, if there is no journal.
+pub fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
+    let unread = unread(config);
+    match journals(config, false) {
+        Ok(found) => Ok(found.into_iter().chain(unread).collect()),
+        Err(_) if !unread.is_empty() => Ok(unread),
+        Err(error) => Err(error),
+    }
+}
+
+/// Warns of journals that no pipeline reads any more. They hold all secrets of the cluster until an operator deletes
+/// them.
+pub async fn warn_of_unread(config: &Config) {
+    for log in unread(config) {
+        let local = Local::new(&config.state_dir, &log.name);
+        // If a process answers, another configuration with the same `state_dir` uses this journal.
+        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(None)) {
+            tracing::warn!(journal = log.name, "{}", advice(&log.folder.display().to_string()));
+        }
+    }
+}
+
+/// Returns a sentence that tells the operator what to do about a journal that no pipeline reads.
+pub fn advice(folder: &str) -> String {
+    format!(
+        "no pipeline of this configuration reads the journal {folder}, and it holds secrets such as private keys of \
+         certificate authorities; if no other configuration uses it, delete it: rm -r '{folder}'"
+    )
+}
+
+/// Returns a time as text, or `None` if the time is unknown.
+pub fn time(at: Micros) -> Option<String> {
+    jiff::Timestamp::from_microsecond(at).ok().filter(|_| at != 0).map(|at| at.to_string())
+}
+
+/// Lists the segments, readers and snapshots of a journal. To describe a segment, reads only its header and the headers
+/// of its frames. To find the snapshots, also reads the newest segment to its end.
+///
+/// # Errors
+/// Config, if the folder cannot be read.
+pub fn ls(log: &Log) -> Result<Listing> {
+    let segments = segments(&log.disk)?;
+    let kept = |cursor: &Cursor| segments.iter().filter(|s| s.last >= cursor.sequence).map(|s| s.bytes).sum();
+    let readers = Cursor::all(&*log.disk)?.into_iter().map(|cursor| (kept(&cursor), cursor));
+    Ok(Listing {
+        name: log.name.clone(),
+        pipelines: log.pipelines.clone(),
+        folder: log.folder.display().to_string(),
+        readers: readers.map(|(bytes, cursor)| (cursor, bytes)).collect(),
+        snapshots: snapshots(&log.disk, &log.keys),
+        segments,
+    })
+}
+
+/// Reads all of a journal and checks every frame.
+///
+/// # Errors
+/// Config, if the folder cannot be read or a key is missing. Damage is no error.
+pub fn verify(log: &Log) -> Result<Checked> {
+    let begun = Instant::now();
+    let segments = segments(&log.disk)?.len() as u64;
+    let found = verify_beside(&log.disk, &log.keys)?;
+    Ok(Checked {
+        name: log.name.clone(),
+        sound: found.damage.is_empty(),
+        segments,
+        frames: found.frames,
+        changes: found.changes,
+        items: found.items,
+        damage: found.damage,
+        torn: found.torn,
+        seconds: begun.elapsed().as_secs_f64(),
+    })
+}
+
+/// Passes the entries of a journal to `take`, in order, until `take` returns false. Does not wait for entries that are
+/// still being written.
+///
+/// # Errors
+/// PositionLost if the journal does not hold the starting position; Corrupt if it is damaged; Config if a key is
+/// missing, or if a position names no partition and the journal has several.
+pub fn show(log: &Log, range: &Range, take: &mut dyn FnMut(Entry<'_>) -> Result<bool>) -> Result<()> {
+    let (disk, keys) = (&log.disk, &log.keys);
+    let through = Reader::settled(&**disk);
+    let resolve = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.resolve(disk, keys)).transpose();
+    let mut window = Window { from: resolve(&range.from)?, until: resolve(&range.until)?, latest: 0 };
+    let mut reader = window.begin(disk, keys)?;
+    loop {
+        let mut batch = Batch::unpooled();
+        let should_continue = match reader.next(&mut batch, FILL, through)? {
+            Fetched::Run => changes(&batch, None, &mut window, take)?,
+            Fetched::Page(snapshot) => changes(&batch, Some(snapshot), &mut window, take)?,
+            Fetched::Note(note) => !window.shows(&note) || take(Entry::Note(&note))?,
+            Fetched::End | Fetched::Torn(_) => false,
+        };
+        if !should_continue {
+            return Ok(());
+        }
+    }
+}
+
+fn changes(
+    batch: &Batch,
+    snapshot: Option<u64>,
+    window: &mut Window,
+    take: &mut dyn FnMut(Entry<'_>) -> Result<bool>,
+) -> Result<bool> {
+    for (index, row) in batch.rows().enumerate() {
+        // If the source gave a position right after this change, show that position. Otherwise show an earlier one with
+        // a count, such as `@42#3`.
+        let mark = batch.marks().get(batch.marks().partition_point(|mark| mark.changes <= index));
+        let mark = mark.filter(|mark| mark.changes == index + 1);
+        let position = mark.map_or_else(|| batch.position(index), |mark| mark.upto.clone());
+        if snapshot.is_none() {
+            if is_after(window.until.as_ref(), &batch.partition, &position) {
+                return Ok(false);
+            }
+            window.latest = window.latest.max(row.at);
+            if matches!(window.from, Some(Resolved::Position(..)))
+                && !is_after(window.from.as_ref(), &batch.partition, &position)
+            {
+                continue;
+            }
+        }
+        if !window.spans(if snapshot.is_some() { window.latest } else { row.at }) {
+            continue;
+        }
+        let entry = Change {
+            partition: &batch.partition,
+            position: (batch.steps == Steps::Ordinal && snapshot.is_none()).then_some(position),
+            snapshot,
+            at: row.at,
+            op: row.op,
+            table: &row.table.name,
+            key: row.key,
+            before: row.from,
+            body: row.body,
+        };
+        if !take(Entry::Change(entry))? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether a change of `partition` at the position `at` lies after a bound. Always false if the bound is a
+/// time.
+fn is_after(bound: Option<&Resolved>, partition: &PartitionId, at: &Position) -> bool {
+    matches!(bound, Some(Resolved::Position(own, position)) if own == partition && at > position)
+}
+
+/// Returns the only partition of a journal. Fails if the journal has several, or none yet.
+fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
+    let reached = driftless_journal::reached(disk, keys)?;
+    let mut all = reached.iter().map(|(partition, _)| partition).filter(|partition| !partition.is_engine());
+    match (all.next(), all.next()) {
+        (Some(partition), None) => Ok(partition.clone()),
+        (None, _) => Err(Error::config("cannot find the position: the journal is still empty")),
+        _ => Err(Error::config(format!(
+            "cannot find the position: the journal has several partitions, so write `partition@…`; the journal ends at \
+             {reached}"
+        ))),
+    }
+}
+
+/// The range that `journal show` prints, with both bounds resolved.
+struct Window {
+    from: Option<Resolved>,
+    until: Option<Resolved>,
+    /// The latest commit time read so far. It serves as the time of snapshot items and of notes that have no time of
+    /// their own.
+    latest: Micros,
+}
+
+impl Window {
+    fn begin(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Reader> {
+        let (disk, keys) = (Arc::clone(disk), keys.clone());
+        match &self.from {
+            Some(Resolved::Position(partition, position)) => Reader::at_position(disk, keys, partition, position),
+            Some(Resolved::Time(time)) => match Reader::at_time(Arc::clone(&disk), keys.clone(), *time) {
+                Err(error) if error.fault() == Fault::PositionLost => {
+                    tracing::warn!("the journal may begin after `--from`; showing the journal from its beginning");
+                    Reader::at_beginning(disk, keys)
+                }
+                other => other,
+            },
+            None | Some(Resolved::End) => Reader::at_beginning(disk, keys),
+        }
+    }
+
+    /// Returns whether the time `at` lies in the range. An unknown time (0) always does.
+    fn spans(&self, at: Micros) -> bool {
+        let early = matches!(self.from, Some(Resolved::Time(from)) if at < from);
+        let late = matches!(self.until, Some(Resolved::Time(until)) if at > until);
+        at == 0 || (!early && !late)
+    }
+
+    fn shows(&self, note: &Note) -> bool {
+        self.spans(match note {
+            Note::Gap { at, .. } | Note::Began { at, .. } | Note::Ended { at, .. } => *at,
+            Note::Forgot(_) | Note::Released(_) => self.latest,
+        })
+    }
+}
+
+/// Returns the fields of a note for printing: type name, time (0 if none), snapshot number, reason for a gap, and
+/// positions.
+pub fn note_parts(note: &Note) -> (&'static str, Micros, Option<u64>, &str, &Checkpoint) {
+    match note {
+        Note::Gap { at, why, lost } => ("gap", *at, None, why, lost),
+        Note::Forgot(places) => ("forgot", 0, None, "", places),
+        Note::Began { snapshot, at, head } => ("snapshot_began", *at, Some(*snapshot), "", head),
+        Note::Ended { snapshot, at, whole: true, head } => ("snapshot_ended", *at, Some(*snapshot), "", head),
+        Note::Ended { snapshot, at, whole: false, head } => ("snapshot_given_up", *at, Some(*snapshot), "", head),
+        Note::Released(places) => ("released", 0, None, "", places),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readers_without_a_pipeline_are_found_by_name() {
+        let reader = |name: &str| (Cursor::new(name, 1, 0), 0);
+        let listing = Listing {
+            name: "state".into(),
+            pipelines: vec!["state".into(), "audit".into()],
+            folder: "/f".into(),
+            segments: Vec::new(),
+            readers: ["state", "audit-replay", "state-restore", "state-2", "old"].map(reader).into(),
+            snapshots: Ok(Vec::new()),
+        };
+        let left: Vec<&str> = listing.orphaned_readers().map(|reader| reader.name.as_str()).collect();
+        assert_eq!(left, ["state-2", "old"]);
+    }
+
+    #[test]
+    fn bound_is_a_time_or_a_position() {
+        let at = |text: &str| text.parse::<Bound>();
+        assert_eq!(at("2026-04-01T12:10:30Z").unwrap(), Bound::Time(1_775_045_430_000_000));
+        assert_eq!(at("2026-04-01T14:10:30.5+02:00").unwrap(), Bound::Time(1_775_045_430_500_000));
+        assert_eq!(at("@42").unwrap(), Bound::Position(None, Position::at("42")));
+        assert_eq!(at("start").unwrap(), Bound::Position(None, Position::Start));
+        let named = Bound::Position(Some(PartitionId::new("pg/1/2/slot")), Position::at("00/01").plus(3));
+        for text in ["pg/1/2/slot@00/01#3", "pg/1/2/slot @00/01#3"] {
+            assert_eq!(at(text).unwrap(), named);
+            assert_eq!(at(&named.to_string()).unwrap(), named);
+        }
+        for wrong in ["", "yesterday", "2026-04-01", "@1#x"] {
+            assert_eq!(at(wrong).unwrap_err().fault(), Fault::Config, "{wrong}");
+        }
+    }
+}

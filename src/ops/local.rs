@@ -1,0 +1,229 @@
+//! Local state of a stream: the directory `state_dir/<name>/`, which other users cannot open.
+//!
+//! The directory holds the control socket, the journal if there is one, and the owner id with which this machine claims
+//! the stream. If the id is lost, the next start waits ten seconds for the old claim to expire. The stream's checkpoint
+//! is not here: it is in the destination, beside the data.
+
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use driftless_core::error::{Error, Fault, Result, is_full};
+use driftless_core::model::Micros;
+use rustix::fs::{Access, OFlags};
+
+/// Name of the file with the error that ended the stream's last process.
+const ENDED: &str = "ended";
+
+/// Name of the file with the time up to which the copy is complete.
+const COMPLETE: &str = "complete";
+
+/// Name of the file that describes the differences that the last `verify` found.
+const DIFFERED: &str = "differed";
+
+/// Name of the file that records the source and the destination. driftless writes it once it has connected to both.
+const SIDES: &str = "met";
+
+/// Name of the file that records how far a listing of objects got: the name of the last processed object.
+const CURSOR: &str = "cursor";
+
+/// The directory of one stream.
+#[derive(Clone, Debug)]
+pub struct Local(PathBuf);
+
+impl Local {
+    /// Returns the directory of a stream. Does not create it.
+    pub fn new(state_dir: &Path, stream: &str) -> Self {
+        Self(state_dir.join(stream))
+    }
+
+    /// Fails if the directory, or an entry in it, is a symbolic link. driftless creates none there.
+    ///
+    /// # Errors
+    /// Config, with the name of the link.
+    pub fn refuse_links(&self) -> Result<()> {
+        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+        let Some(link) = std::iter::once(self.0.clone()).chain(entries).find(|path| path.is_symlink()) else {
+            return Ok(());
+        };
+        Err(Error::config(format!(
+            "cannot use {}: it is a symbolic link, and driftless follows none below `state_dir`; remove the link. To \
+             keep the state on another disk, change `state_dir`",
+            link.display()
+        )))
+    }
+
+    /// Creates the directory with mode 0700. If it exists, takes away the rights of other users.
+    ///
+    /// # Errors
+    /// Config, with the name of the directory.
+    pub fn make(&self) -> Result<()> {
+        self.refuse_links()?;
+        let wrong = |error: std::io::Error| self.refused(error.kind());
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
+        // Only the stream's own directory: `state_dir` itself may be shared with other users.
+        std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
+    }
+
+    /// Checks whether [`Local::make`] would succeed. Creates nothing.
+    ///
+    /// # Errors
+    /// Those of [`Local::make`].
+    pub fn may_make(&self) -> Result<()> {
+        // Make the path absolute: the last ancestor of a relative path is empty, and no such folder exists.
+        let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error.kind()))?;
+        let there = dir.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&dir);
+        let may = rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK);
+        may.map_err(|error| self.refused(std::io::Error::from(error).kind()))
+    }
+
+    fn refused(&self, why: std::io::ErrorKind) -> Error {
+        let dir = self.0.display();
+        if why == std::io::ErrorKind::PermissionDenied && self.0.is_dir() {
+            let advice = "give it to the user who runs driftless, with `chown -R`, or choose another `state_dir`";
+            return Error::config(format!("cannot use {dir}: {why}; {advice}"));
+        }
+        refused(format!("cannot create {dir}: {why}; choose another `state_dir`"), why)
+    }
+
+    /// Returns what the operator can do if another process has locked this directory. The text includes the path.
+    pub fn lock_advice(&self) -> String {
+        let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
+        format!(
+            "it uses {}; stop that process, or set another `name` or `state_dir` if it runs another configuration",
+            dir.display()
+        )
+    }
+
+    /// Returns the path of the stream's file `name`.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Returns the path of the directory.
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the contents of the stream's file `name`, if it can be read.
+    pub fn read(&self, name: &str) -> Option<String> {
+        let mut text = String::new();
+        no_follow().open(self.file(name)).ok()?.read_to_string(&mut text).ok().map(|_| text)
+    }
+
+    /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
+    fn write(&self, name: &str, text: &str) {
+        if let Ok(mut file) = self.open(name) {
+            // Truncate the file last, so that a crash never leaves it empty.
+            file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64)).unwrap_or_default();
+        }
+    }
+
+    /// Saves the error that ended the stream's process. When a process starts, it saves an empty text.
+    pub fn save_end_reason(&self, why: &str) {
+        self.write(ENDED, why);
+    }
+
+    /// Returns the text that [`Local::save_end_reason`] saved last. Empty if there is none.
+    pub fn end_reason(&self) -> String {
+        self.read(ENDED).unwrap_or_default()
+    }
+
+    /// Saves a sentence about the differences that a comparison found. `None` removes the saved sentence.
+    pub fn save_differences(&self, found: Option<&str>) {
+        match found {
+            Some(found) => self.write(DIFFERED, found),
+            None => drop(std::fs::remove_file(self.file(DIFFERED))),
+        }
+    }
+
+    /// Returns the sentence that [`Local::save_differences`] saved last.
+    pub fn differences(&self) -> Option<String> {
+        self.read(DIFFERED)
+    }
+
+    /// Saves the time up to which the copy is complete.
+    pub fn save_complete(&self, at: Micros) {
+        self.write(COMPLETE, &at.to_string());
+    }
+
+    /// Returns the time that [`Local::save_complete`] saved last.
+    pub fn complete(&self) -> Option<Micros> {
+        self.read(COMPLETE)?.parse().ok()
+    }
+
+    /// Removes the time that [`Local::save_complete`] saved. Call it when the copy starts over.
+    pub fn forget_complete(&self) {
+        // If this fails, the next call of `save_complete` replaces the old time.
+        drop(std::fs::remove_file(self.file(COMPLETE)));
+    }
+
+    /// Saves the name of the last object that a listing has processed. A finished listing saves an empty text.
+    pub fn save_cursor(&self, name: &str) {
+        self.write(CURSOR, name);
+    }
+
+    /// Returns the name that [`Local::save_cursor`] saved last.
+    pub fn cursor(&self) -> String {
+        self.read(CURSOR).unwrap_or_default()
+    }
+
+    /// Saves the names of both sides once driftless has connected to them; see
+    /// [`crate::ops::route::Route::sides`].
+    pub fn save_sides(&self, sides: &str) {
+        self.write(SIDES, sides);
+    }
+
+    /// Returns the text that [`Local::save_sides`] saved last. Empty if there is none.
+    pub fn sides(&self) -> String {
+        self.read(SIDES).unwrap_or_default()
+    }
+
+    /// Locks the journal in this directory, which keeps other processes from writing it. Returns `None` if there is no
+    /// journal.
+    ///
+    /// # Errors
+    /// `WouldBlock`, while a process writes the journal.
+    pub fn lock_journal(&self) -> std::result::Result<Option<File>, TryLockError> {
+        let Ok(lock) = no_follow().open(self.file("journal/lock")) else { return Ok(None) };
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(TryLockError::WouldBlock),
+            _ => Ok(Some(lock)),
+        }
+    }
+
+    /// Opens a file for reading and writing; creates it with mode 0600 if it is missing.
+    ///
+    /// # Errors
+    /// Config, with the name of the file.
+    pub fn open(&self, name: &str) -> Result<std::fs::File> {
+        let path = self.file(name);
+        no_follow().write(true).create(true).truncate(false).mode(0o600).open(&path).map_err(|error| {
+            let why = error.kind();
+            refused(format!("cannot open {}: {why}; choose another `state_dir`", path.display()), why)
+        })
+    }
+}
+
+/// Returns options that open a file for reading, unless it is a symbolic link.
+fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
+}
+
+/// Returns the error for a file or directory that cannot be created. It is transient if the disk is full.
+fn refused(what: String, why: std::io::ErrorKind) -> Error {
+    Error::new(if is_full(why) { Fault::Transient } else { Fault::Config }, what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_folder_may_be_a_bare_name() {
+        Local::new(Path::new("driftless-state-that-no-test-makes"), "s").may_make().unwrap();
+    }
+}

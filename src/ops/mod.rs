@@ -1,0 +1,66 @@
+//! One command per file. Commands return values and print nothing; `cli` prints the values.
+
+pub mod capture;
+pub mod check;
+pub mod control;
+pub mod copy;
+pub mod cost;
+#[cfg(feature = "sqlite")]
+pub mod demo;
+#[cfg(feature = "sqlite")]
+pub mod drill;
+pub mod drop_slot;
+pub mod forget;
+mod group;
+pub mod init;
+#[cfg(feature = "journal")]
+pub mod journal;
+pub mod local;
+pub mod objects;
+mod opposite;
+pub mod outcome;
+pub mod owner;
+mod pair;
+#[cfg(feature = "journal")]
+mod past;
+pub mod promote;
+mod remote_head;
+mod replaced;
+#[cfg(feature = "journal")]
+pub mod replay;
+#[cfg(feature = "journal")]
+pub mod restore;
+pub mod reverse;
+pub mod route;
+pub mod run;
+#[cfg(feature = "journal")]
+pub mod shared;
+#[cfg(not(feature = "journal"))]
+#[path = "unshared.rs"]
+pub mod shared;
+pub mod status;
+pub mod verify;
+pub mod view;
+mod work;
+
+use driftless_core::model::Micros;
+use driftless_engine::clock::{Clock as _, RealClock};
+
+use crate::config::{Config, Pipeline};
+
+/// Returns the current time, by the clock of this machine.
+pub fn wall_clock() -> Micros {
+    RealClock::default().wall()
+}
+
+/// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
+fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str> {
+    let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
+    let readers = if shared::is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
+    readers.iter().map(String::as_str).filter(is_unchosen).collect()
+}
+
+/// Waits until the process is told to stop, or until the sender is gone.
+async fn stopping(stop: &mut tokio::sync::watch::Receiver<bool>) {
+    drop(stop.wait_for(|stop| *stop).await);
+}

@@ -1,0 +1,76 @@
+//! Detects the *opposite stream*: if a pipeline copies from A to B, the opposite stream copies from B to A.
+//!
+//! Each of the two streams would copy the other's writes back, so rows would loop forever. A pipeline therefore refuses
+//! to start while the opposite stream runs. But after an outage, both may start at the same time. So one of the two
+//! streams repeats the check while it runs. Invariant: if both streams run, only one of them stops.
+
+use driftless_core::error::{Error, Fault, Result};
+use tokio::sync::watch;
+
+use crate::ops::route::Route;
+
+/// Fails if a running stream copies from the destination into the source. `place` is the destination's identity.
+///
+/// # Errors
+/// Config, with the name of that stream.
+pub async fn refuse(route: &Route, place: &str) -> Result<()> {
+    match route.source.inbound_stream(place).await? {
+        None => Ok(()),
+        Some(stream) => Err(Error::config(format!(
+            "cannot open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would \
+             loop forever; are `src` and `dst` swapped? If not, stop that pipeline first, then start this one",
+            route.stream
+        ))),
+    }
+}
+
+/// Returns the destination's identity if this pipeline must watch for the opposite stream. Only one of the two streams
+/// watches: the stream whose source has the greater identity.
+async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
+    if route.source.backend != route.sink.backend || !route.source.can_find_inbound_stream() {
+        return Ok(None);
+    }
+    let (source, sink) = (route.source.identity().await?, route.sink.identity().await?);
+    Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
+}
+
+/// Waits until the opposite stream runs, and returns an error that names it. Retries if a side does not answer. Never
+/// returns if this pipeline need not watch; see [`identity_to_watch`].
+async fn wait_for_opposite(route: &Route) -> Error {
+    let place = loop {
+        match identity_to_watch(route).await {
+            Ok(Some(place)) => break place,
+            Ok(None) => std::future::pending().await,
+            Err(_) => tokio::time::sleep(route.timing.periods.opposite).await,
+        }
+    };
+    loop {
+        tokio::time::sleep(route.timing.periods.opposite).await;
+        match refuse(route, &place).await {
+            Err(error) if error.fault() == Fault::Config => return error,
+            _ => {}
+        }
+    }
+}
+
+/// Runs a pipeline. Sets `halt` when `stop` is set, or when the opposite stream starts.
+///
+/// # Errors
+/// Those of the pipeline. Config, if the opposite stream runs.
+pub async fn run_unless_opposed(
+    route: &Route,
+    mut stop: watch::Receiver<bool>,
+    halt: &watch::Sender<bool>,
+    run: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let mut run = std::pin::pin!(run);
+    let opposed = tokio::select! {
+        biased;
+        result = &mut run => return result,
+        Ok(_) = stop.wait_for(|stop| *stop) => None,
+        error = wait_for_opposite(route) => Some(error),
+    };
+    halt.send_replace(true);
+    let result = run.await;
+    opposed.map_or(result, Err)
+}

@@ -1,0 +1,158 @@
+//! Results of `clone`, `verify`, `check`, `drop-slot`, `replay` and `restore`. Field names are stable: scripts read
+//! them.
+
+use driftless_core::model::Level;
+use serde::Serialize;
+
+/// The last line of `clone --json`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Copied {
+    /// Stream name.
+    pub name: String,
+    /// Number of the source's items that the copy has now.
+    pub items: u64,
+    /// How many of `items` were written. The destination already had the others.
+    pub written: u64,
+    /// Items removed because the source does not have them.
+    pub removed: u64,
+    /// Bytes of the keys and bodies of `items`.
+    pub bytes: u64,
+    /// Duration of the copy in seconds.
+    pub seconds: f64,
+    /// Items left out because they had expired.
+    pub skipped_expired: u64,
+    /// Items that the configured filter left out, or whose key begins with `.locks/`.
+    pub skipped_excluded: u64,
+    /// Items left out because the destination cannot hold them.
+    pub skipped_unstorable: u64,
+}
+
+/// Result of `verify`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Verified {
+    /// Stream name.
+    pub name: String,
+    /// Whether no difference is left, and every table that the configuration asks for was compared.
+    pub equal: bool,
+    /// Whether a process was running the pipeline. If not, both sides were compared as they were.
+    pub live: bool,
+    /// Rows of the source that were compared.
+    pub compared: u64,
+    /// Rows that only the source has.
+    pub missing: u64,
+    /// Rows that only the destination has.
+    pub extra: u64,
+    /// Rows that differ.
+    pub different: u64,
+    /// Rows that could not be compared because they kept changing.
+    pub unsettled: u64,
+    /// Rows that the repair wrote or removed.
+    pub repaired: u64,
+    /// Items of the source that the copy leaves out because the destination cannot hold them.
+    pub left_out: u64,
+    /// One sentence for each kind of data that `verify` did not compare row by row.
+    pub unseen: Vec<String>,
+    /// The position of the source up to which both sides were compared.
+    pub head: String,
+    /// Duration of the comparison in seconds.
+    pub seconds: f64,
+}
+
+/// A finding of `check`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CheckResult {
+    /// Stream name.
+    pub name: String,
+    /// The side that the finding is about: `src`, `dst` or `journal`. Empty if it is about both sides.
+    pub side: String,
+    /// How bad the finding is.
+    pub severity: Level,
+    /// What was found, in one sentence.
+    pub what: String,
+    /// How to fix it: a statement to run or a key to change; empty if there is no advice.
+    #[serde(rename = "mend")]
+    pub advice: String,
+}
+
+/// What `check --print-iam` prints for one side.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Policy {
+    /// Stream name.
+    pub name: String,
+    /// Who needs the policy. `src` or `dst` means that driftless needs it to access that side. `auth_servers` means
+    /// that the auth servers need it to use the destination after `promote`.
+    pub side: String,
+    /// The policy document.
+    pub policy: serde_json::Value,
+}
+
+/// Result of `drop-slot`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Dropped {
+    /// Stream name.
+    pub name: String,
+    /// What was done, in one sentence.
+    pub what: String,
+    /// The SQL statement that an administrator must run, because the setting `manage` does not let driftless run it.
+    /// Empty if there is none.
+    #[serde(rename = "mend")]
+    pub advice: String,
+    /// Whether the slot still exists. If so, the server still retains WAL for it.
+    pub stays: bool,
+}
+
+/// Result of `replay`. With `--dry-run`, what the replay would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Replayed {
+    /// The pipeline whose source was replayed.
+    pub name: String,
+    /// Position at which the replay starts, per partition.
+    pub from: String,
+    /// Position at which the replay ends, per partition.
+    pub until: String,
+    /// Number of changes of the source between the two positions.
+    pub changes: u64,
+    /// Commit time of the first change; null if unknown.
+    pub first: Option<String>,
+    /// Commit time of the last change; null if unknown.
+    pub last: Option<String>,
+}
+
+/// The changes that a replay would write to one table or class of items.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct PlannedChanges {
+    /// The name of the table, or of the class of Teleport items. For keys without a class, the first part of the key.
+    pub what: String,
+    /// Number of writes of whole rows.
+    pub puts: u64,
+    /// Number of writes of parts of rows.
+    pub patches: u64,
+    /// Number of removals.
+    pub deletes: u64,
+    /// Number of times that a whole table is emptied.
+    pub clears: u64,
+}
+
+/// The last line of `restore --json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Restored {
+    /// The pipeline whose source was restored.
+    pub name: String,
+    /// The time or position that the user asked for.
+    pub at: String,
+    /// Number of the snapshot that the restore began with.
+    pub snapshot: u64,
+    /// When the journal completed that snapshot; null if unknown.
+    pub snapshot_ended: Option<String>,
+    /// Number of items in the snapshot.
+    pub items: u64,
+    /// Number of changes of the source after the snapshot.
+    pub changes: u64,
+    /// Commit time of the last change; null if unknown, or if there was none.
+    pub last: Option<String>,
+    /// For each partition of the source, the position up to which changes were restored.
+    pub place: String,
+    /// Whether the journal has changes after `at`. If false, the journal may have stopped recording before `at`. The
+    /// restored state may then lack the last changes before `at`.
+    pub later: bool,
+}

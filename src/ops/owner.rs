@@ -1,0 +1,131 @@
+//! Makes this process the owner of a stream. The owner's id is in the file `state_dir/<name>/owner`. The process locks
+//! that file until it exits.
+//!
+//! A process with the previous owner's id may claim the stream without waiting, so a restart after a crash is
+//! immediate. That is safe only if no two processes use one id at the same time. On one machine, the lock ensures this:
+//! a second process must wait for the lock before it claims the stream. Locks may not work between machines that share
+//! the directory. So the id contains the machine's boot id, which makes each machine a different owner.
+
+use std::fs::{File, TryLockError};
+use std::io::{Read as _, Seek as _, Write as _};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Claim, LaneRecord, Owner, StreamId, StreamRecord};
+use uuid::Uuid;
+
+use crate::ops::local::Local;
+
+/// The right to act as the owner of a stream. It ends when this value is dropped.
+#[derive(Debug)]
+pub struct Ownership {
+    owner: Owner,
+    /// Holds the lock. Dropping the file releases it.
+    _lock: File,
+}
+
+impl Ownership {
+    /// Returns the owner's id.
+    pub fn owner(&self) -> &Owner {
+        &self.owner
+    }
+}
+
+/// Makes this process the owner of the directory `local`. Returns `None` while another process of this machine is the
+/// owner.
+///
+/// # Errors
+/// Config, if the directory cannot be used.
+pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
+    local.make()?;
+    let mut lock = local.open("owner")?;
+    let path = local.file("owner");
+    let failed = |error: std::io::Error| {
+        Error::config(format!("cannot lock {}: {}; choose another `state_dir`", path.display(), error.kind()))
+    };
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(failed(error)),
+    }
+    let mut text = String::new();
+    // LIMIT: a UUID and a newline; anything longer is not an owner's id.
+    (&mut lock).take(64).read_to_string(&mut text).map_err(failed)?;
+    let id = match text.trim() {
+        // No process has written an id yet: the file is new, or the process that created it crashed first.
+        "" => {
+            let id = Uuid::new_v4();
+            lock.rewind().and_then(|()| writeln!(lock, "{id}")).and_then(|()| lock.sync_all()).map_err(failed)?;
+            id
+        }
+        text => text.parse().map_err(|_| {
+            let file = path.display();
+            Error::config(format!("cannot read {file}: it does not hold an owner's id; delete it and start again"))
+        })?,
+    };
+    Ok(Some(Ownership { owner: named(id), _lock: lock }))
+}
+
+/// Makes this process the owner of the directory `local`. `attempt` names the operation, for the error.
+///
+/// # Errors
+/// Config, if another process of this machine is the owner, or if the directory cannot be used.
+pub fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
+    let why = || format!("another process of this machine runs a pipeline of this name; {}", local.lock_advice());
+    acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
+}
+
+/// Returns one claim for each lane of `record`. With these claims, `owner` takes the stream over.
+pub(super) fn claims(stream: &StreamId, record: &StreamRecord, owner: &Owner) -> Vec<Claim> {
+    let claim = |(lane, known): (u16, &LaneRecord)| {
+        let (stream, owner, scope) = (stream.clone(), owner.clone(), record.scope.clone());
+        Claim { stream, lane, owner, scope, seen_epoch: Some(known.epoch), seen_commit: None, foreign: record.foreign }
+    };
+    (0..).zip(&record.lanes).map(claim).collect()
+}
+
+/// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an
+/// owner.
+pub fn peek(local: &Local) -> Option<Owner> {
+    let text = local.read("owner")?;
+    text.trim().parse().ok().map(named)
+}
+
+fn named(id: Uuid) -> Owner {
+    // Empty if the system has no boot id.
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    Owner(format!("{id}@{}", boot.trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn owner_id_is_stable_and_has_one_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = Local::new(&dir.path().join("state"), "stream");
+        let first = acquire(&local).unwrap().unwrap();
+        assert!(acquire(&local).unwrap().is_none(), "a second process must wait");
+        let id = first.owner().clone();
+        assert_eq!(peek(&local).as_ref(), Some(&id));
+        drop(first);
+        assert_eq!(*acquire(&local).unwrap().unwrap().owner(), id);
+        let other = Local::new(&dir.path().join("state"), "other");
+        assert_ne!(*acquire(&other).unwrap().unwrap().owner(), id);
+        for (path, mode) in [(local.dir().to_owned(), 0o700), (local.file("owner"), 0o600)] {
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, mode);
+        }
+    }
+
+    #[test]
+    fn invalid_owner_file_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = Local::new(dir.path(), "stream");
+        local.make().unwrap();
+        std::fs::write(local.file("owner"), "no id\n").unwrap();
+        let error = acquire(&local).unwrap_err().to_string();
+        assert!(error.contains("stream/owner: it does not hold an owner's id"), "{error}");
+    }
+}

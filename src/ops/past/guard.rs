@@ -1,0 +1,143 @@
+//! Refuses destinations that `replay` and `restore` must not write to. With `--force`, these commands may write to the
+//! copy that a pipeline maintains. This module then marks that copy as overwritten.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Endpoint;
+use driftless_core::error::Result;
+use driftless_core::model::{
+    Changes, Commit, Layout, Owner, PartitionId, Position, Row, StreamId, StreamMark, StreamRecord,
+};
+use driftless_core::pages;
+use driftless_core::sink::Sink;
+use driftless_engine::flow::live_cluster::Guard;
+use driftless_engine::plan;
+use driftless_teleport::filter::{Filter, Verdict, classes};
+
+use super::{Coverage, PastRun};
+use crate::ops::owner;
+use crate::ops::route::{Route, sink_of};
+
+impl PastRun<'_> {
+    /// Fails if this command must not write to the destination. `begins` is false for a resumed run.
+    ///
+    /// # Errors
+    /// Config, with the reason.
+    pub(in crate::ops) async fn admit(&self, route: &Route, covers: &Coverage, begins: bool) -> Result<()> {
+        self.refuse_source(route, covers).await?;
+        if begins { self.refuse_foreign(route).await } else { Ok(()) }
+    }
+
+    /// Fails if a cluster runs on the destination. Returns the guard that repeats this check during the run.
+    ///
+    /// # Errors
+    /// Live, if a cluster runs there.
+    pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<Guard>>> {
+        let (Some(guard), Some(sink)) = (route.guard(), &route.sink.sink) else { return Ok(None) };
+        // Heartbeats on the destination may be copies that the pipeline itself made.
+        let own = sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        guard.admit(own.as_ref()).await.map_err(|error| error.during(self.attempt()))?;
+        Ok(Some(Arc::new(guard)))
+    }
+
+    /// Fails if the destination is the journal's own source database, judged by its identity. A server that was
+    /// restored from the source's files has the same identity, so `--force` skips this check.
+    ///
+    /// # Errors
+    /// Config, if the destination has the source's identity.
+    async fn refuse_source(&self, route: &Route, covers: &Coverage) -> Result<()> {
+        let Some(place) = route.sink.identity().await? else { return Ok(()) };
+        let is_there = |partition: &PartitionId| {
+            partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        if self.force || !covers.end.iter().any(|(partition, _)| is_there(partition)) {
+            return Ok(());
+        }
+        Err(self.refusal(
+            "the destination is the database that the journal was captured from, or a copy of its files; choose \
+             another destination, or add `--force` if it is a copy",
+        ))
+    }
+
+    /// Fails if the destination is the configured pipeline's copy, or holds another cluster. `--force` skips the check.
+    ///
+    /// # Errors
+    /// Config, in both cases.
+    async fn refuse_foreign(&self, route: &Route) -> Result<()> {
+        if self.force {
+            return Ok(());
+        }
+        let own = sink_of(&route.sink)?.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        if own.as_ref().is_some_and(follows) {
+            return Err(self.refusal(format!(
+                "the destination is the copy of pipeline {}, and this command would overwrite it with old data; \
+                 choose another destination, or add `--force`",
+                self.configured.name
+            )));
+        }
+        let (Some(store), Layout::Teleport) = (&route.whole_sink, route.sink.layout) else { return Ok(()) };
+        let filter = Filter::new(&self.configured.rules)?;
+        let mut scratch = Vec::new();
+        let is_foreign = |row: Row<'_>| {
+            let takes = matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take));
+            Ok(classes::is_authority(row.key) && !(own.is_some() && takes))
+        };
+        if !pages::any_row(store.as_ref(), is_foreign).await? {
+            return Ok(());
+        }
+        Err(self.refusal(
+            "the destination holds certificate authorities that did not come from this source, so it is \
+             another cluster; choose another destination, or add `--force` to write over its items",
+        ))
+    }
+
+    /// Fails if the destination holds items that the current filters leave out. Call it before you restart an
+    /// unfinished run with changed filters: the new run would not remove such items if the old run wrote them.
+    ///
+    /// # Errors
+    /// Config, if there are such items.
+    pub(super) async fn refuse_leftovers(&self, sink: &Endpoint) -> Result<()> {
+        let (Some(store), Layout::Teleport) = (&sink.store, sink.layout) else { return Ok(()) };
+        let filter = Filter::new(&self.configured.rules)?;
+        let mut scratch = Vec::new();
+        let is_left_out =
+            |row: Row<'_>| Ok(!matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take)));
+        if !pages::any_row(store.as_ref(), is_left_out).await? {
+            return Ok(());
+        }
+        Err(self.refusal(
+            "the unfinished run used other filters, and the destination holds items that the current filters leave \
+             out; empty the destination first, or set the old filters again and finish that run",
+        ))
+    }
+
+    /// If the destination is the configured pipeline's copy, marks that copy as overwritten: its checkpoints no longer
+    /// match its data. The next `run` of that pipeline then compares both sides.
+    ///
+    /// # Errors
+    /// When the destination cannot be written.
+    pub(super) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
+        let stream = StreamId::new(self.configured.name.as_str());
+        let Some(record) = sink.inspect(&stream).await?.filter(follows) else { return Ok(()) };
+        if record.lanes.iter().all(|lane| lane.checkpoint.names(&StreamMark::Replaced.id())) {
+            return Ok(());
+        }
+        tracing::warn!(
+            %stream,
+            "writing the journal's data over this replica; the next `run` compares the replica with its source and \
+             corrects the replica"
+        );
+        for claim in owner::claims(&stream, &record, owner) {
+            let (known, mut writer) = sink.claim(&claim).await?;
+            let upto = [(StreamMark::Replaced.id(), Position::End)].into_iter().collect();
+            let commit = Commit { number: known.number + 1, changes: Changes::default(), forget: Vec::new(), upto };
+            writer.commit(Arc::new(commit)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a stream has begun to copy its source.
+fn follows(record: &StreamRecord) -> bool {
+    plan::generation(&[record.frontier()]) > 0
+}

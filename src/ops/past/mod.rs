@@ -1,0 +1,404 @@
+//! The common part of `replay` and `restore`: a temporary pipeline that writes a range of the journal to the
+//! destination. At the end, the pipeline removes its record from the destination.
+//!
+//! The temporary pipeline is named `<pipeline>-replay` or `<pipeline>-restore`. When it claims its stream, it saves the
+//! range in the destination. So an interrupted run resumes with the same range, and driftless refuses a different
+//! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
+
+mod guard;
+mod wrappers;
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::{Side, past as endpoint};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, StreamId, Table};
+use driftless_core::store::Store;
+use driftless_engine::status::Shared;
+use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
+use driftless_journal::{Cursor, Disk, Keys, Reader, list};
+use tokio::sync::watch;
+
+use self::wrappers::{KeepExisting, NoResync, NoScan};
+use crate::config::{Config, Pipeline as Configured};
+use crate::ops::journal::Bound;
+use crate::ops::local::Local;
+use crate::ops::route::{Route, open, sink_of};
+use crate::ops::shared::{Log, leader};
+use crate::ops::{owner, stopping, wall_clock, work};
+
+/// A replay or restore of one pipeline.
+pub(super) struct PastRun<'c> {
+    pub(super) config: &'c Config,
+    pub(super) configured: &'c Configured,
+    /// `replay` or `restore`.
+    pub(super) verb: &'static str,
+    pub(super) log: Log,
+    pub(super) stream: StreamId,
+    /// Whether the user passed `--force`.
+    pub(super) force: bool,
+    /// Whether the destination may already hold data.
+    pub(super) may_hold_data: bool,
+}
+
+/// [`Coverage::extent`] writes this line if the journal had no changes after the end of the range.
+const NOTHING_LATER: &str = "nothing later";
+
+/// The range of the journal that a replay or restore covers, as the destination stores it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Coverage {
+    /// The request, in the words of the command line.
+    pub(super) request: String,
+    /// Number of the snapshot with which the range begins; 0 if there is none.
+    pub(super) snapshot: u64,
+    /// The positions after which the changes begin.
+    pub(super) begin: Checkpoint,
+    /// The first frame of the journal to read; see [`Span::frame`].
+    pub(super) frame: u64,
+    pub(super) whole: Checkpoint,
+    pub(super) end: Checkpoint,
+    /// Whether the journal had changes after `end` when the run began.
+    pub(super) later: bool,
+}
+
+impl Coverage {
+    /// Returns the text that the destination stores: the fields of this range, an empty line, and `filter`.
+    fn extent(&self, filter: &str) -> String {
+        let mut text = format!("{}\nsnapshot {}\nframe {}\n", self.request, self.snapshot, self.frame);
+        if !self.later {
+            text.push_str(NOTHING_LATER);
+            text.push('\n');
+        }
+        for (word, places) in [("begin", &self.begin), ("whole", &self.whole), ("end", &self.end)] {
+            for (partition, position) in places.iter() {
+                text.push_str(&format!("{word} {partition} {position}\n"));
+            }
+        }
+        format!("{text}\n{filter}")
+    }
+
+    /// Parses the text that [`Self::extent`] returned. Returns the range and the filter's text.
+    fn read(extent: &str) -> Option<(Self, &str)> {
+        let (text, filter) = extent.split_once("\n\n")?;
+        let mut lines = text.lines();
+        let request = lines.next()?.to_owned();
+        let snapshot = lines.next()?.strip_prefix("snapshot ")?.parse().ok()?;
+        let frame = lines.next()?.strip_prefix("frame ")?.parse().ok()?;
+        let (mut places, mut later) = ([const { Vec::new() }; 3], true);
+        for line in lines {
+            if line == NOTHING_LATER {
+                later = false;
+                continue;
+            }
+            let (word, place) = line.split_once(' ')?;
+            let (partition, position) = place.rsplit_once(' ')?;
+            let index = ["begin", "whole", "end"].iter().position(|known| *known == word)?;
+            places[index].push((PartitionId::new(partition), position.parse::<Position>().ok()?));
+        }
+        let [begin, whole, end] = places.map(|all| all.into_iter().collect());
+        Some((Self { request, snapshot, begin, frame, whole, end, later }, filter))
+    }
+}
+
+impl<'c> PastRun<'c> {
+    /// Finds the journal of a pipeline. Changes nothing.
+    ///
+    /// # Errors
+    /// Config, if the pipeline has no journal, or if the journal belongs to another source. Also if a configured
+    /// pipeline is named `<pipeline>-<verb>`, because this command saves its progress under that name.
+    pub(super) fn new(config: &'c Config, configured: &'c Configured, verb: &'static str, force: bool) -> Result<Self> {
+        let name = format!("{}-{verb}", configured.name);
+        if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
+            return Err(Error::config(format!(
+                "cannot {verb} {}: this command saves its progress under the name {name}, but a pipeline already has \
+                 that name; rename that pipeline",
+                configured.name
+            )));
+        }
+        let log = Log::of(config, configured)?;
+        // Two configurations without a `name` use the same journal, which holds the changes of only one source.
+        let captured = Local::new(&config.state_dir, leader(config, configured)).sides();
+        let captured = captured.lines().next().unwrap_or_default();
+        let source = open(config, configured, Side::Source)?;
+        if configured.has_default_name() && !captured.is_empty() && captured != source.describe() {
+            return Err(Error::config(format!(
+                "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
+                 those of the pipeline that wrote the journal",
+                configured.name,
+                source.describe()
+            )));
+        }
+        let may_hold_data = force || verb == "replay";
+        Ok(Self { config, configured, verb, log, stream: StreamId::new(name), force, may_hold_data })
+    }
+
+    /// Returns the name of the operation, for errors.
+    fn attempt(&self) -> String {
+        format!("{} {}", self.verb, self.configured.name)
+    }
+
+    /// Returns an error that says why this command does not run.
+    fn refusal(&self, why: impl Into<String>) -> Error {
+        Error::config(why).during(self.attempt())
+    }
+
+    /// Reads the journal on a thread where waiting for the disk blocks no other task.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub(super) async fn reading<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Arc<dyn Disk>, &Keys) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
+        let read = tokio::task::spawn_blocking(move || read(&disk, &keys)).await;
+        let read = read.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
+        read.map_err(|error| error.during(self.attempt()))
+    }
+
+    /// Returns the range of the journal to write to the destination.
+    pub(super) fn span(&self, covers: &Coverage) -> Span {
+        Span {
+            disk: Arc::clone(&self.log.disk),
+            keys: self.log.keys.clone(),
+            through: Reader::settled(&*self.log.disk),
+            begin: covers.begin.clone(),
+            frame: covers.frame,
+            whole: covers.whole.clone(),
+            end: covers.end.clone(),
+        }
+    }
+
+    /// Makes this process the owner of the stream, until the result is dropped.
+    fn own(&self) -> Result<owner::Ownership> {
+        let local = Local::new(&self.config.state_dir, self.stream.as_str());
+        owner::acquire(&local)?.ok_or_else(|| self.refusal("the command is already running on this machine"))
+    }
+
+    /// Returns the range of an unfinished run of the same request, or `None` if the destination has no record of one.
+    ///
+    /// # Errors
+    /// Config, if a different request is unfinished, or if it used other filters.
+    pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Coverage>> {
+        let side = open(self.config, self.configured, Side::Sink)?;
+        let sink = sink_of(&side)?;
+        let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
+        let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
+        let covered = Coverage::read(&record.scope.extent);
+        if self.force && covered.as_ref().is_none_or(|(covers, under)| covers.request != request || *under != filter) {
+            if covered.is_none_or(|(_, under)| under != filter) {
+                self.refuse_leftovers(&side).await?;
+            }
+            // The lock shows that no process of this machine continues the unfinished run. A process of another machine
+            // fails at its next commit.
+            let _owned = self.own()?;
+            sink.forget(&self.stream, &record).await?;
+            self.unregister().await;
+            tracing::warn!(stream = %self.stream, "abandoning the unfinished restore or replay at the destination");
+            return Ok(None);
+        }
+        let Some((covers, under)) = covered else {
+            return Err(Error::corrupt(format!(
+                "cannot {attempt}: the destination's record of an unfinished {verb} is unreadable; to give up that \
+                 {verb}, add `--force`"
+            )));
+        };
+        if covers.request != request {
+            return Err(self.refusal(format!(
+                "`{}` is not finished at this destination; run it again to finish it, or give it up with `--force`",
+                covers.request
+            )));
+        }
+        if under != filter {
+            return Err(self.refusal(
+                "the unfinished run used other filters; finish it with those filters, or give it up with `--force`",
+            ));
+        }
+        Ok(Some(covers))
+    }
+
+    /// Returns the configured filter rules as text, sorted, one per line.
+    fn filter(&self) -> String {
+        let mut extent = self.configured.rules.extent();
+        extent.sort_unstable();
+        extent.dedup();
+        extent.join("\n")
+    }
+
+    /// Opens a route from the journal to the destination. `past` provides the changes, and `store` provides the items
+    /// of the snapshot, if any. `covers` is the range of the journal to write. The destination stores this range and
+    /// the filter as the stream's scope, so that an interrupted run can resume.
+    ///
+    /// # Errors
+    /// Config, if the destination cannot be opened.
+    pub(super) fn route(
+        &self,
+        past: Arc<Past>,
+        store: Arc<dyn Store>,
+        tables: &[Arc<Table>],
+        covers: &Coverage,
+    ) -> Result<Route> {
+        let place = format!("journal {}", self.log.name);
+        let mut route =
+            Route::between(self.config, self.configured, endpoint(&*self.configured.src, place, past, store))?;
+        route.sink.limit_to_tables(tables)?;
+        route.stream = self.stream.clone();
+        route.local = Local::new(&self.config.state_dir, self.stream.as_str());
+        route.scope.extent = covers.extent(&self.filter());
+        // One lane applies all changes in their order, so each state in between is one that the source had.
+        route.scope.lanes = 1;
+        Ok(route)
+    }
+
+    /// Runs the pipeline until the destination has the whole range, and then removes the stream's record from the
+    /// destination. Returns false if told to stop before the end.
+    ///
+    /// # Errors
+    /// The error that ended the pipeline.
+    pub(super) async fn run(
+        &self,
+        route: Route,
+        past: &Past,
+        needs: u64,
+        status: Shared,
+        stop: watch::Receiver<bool>,
+    ) -> Result<bool> {
+        let ownership = self.own()?;
+        let guard = self.refuse_live(&route).await?;
+        self.register(needs).await;
+        let (halt, halted) = watch::channel(false);
+        let halting = tokio::spawn(until_either(past.done(), stop, halt));
+        let (owner, configured) = (ownership.owner().clone(), self.configured);
+        let mut pipeline = work::pipeline(&route, self.config, configured, owner, false, status, halted)?;
+        pipeline.source = Arc::new(NoResync(Arc::clone(&pipeline.source)));
+        pipeline.guard = guard;
+        // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
+        pipeline.settings.starts_with_diff = false;
+        pipeline.settings.force = false;
+        if self.may_hold_data {
+            pipeline.sink = Arc::new(KeepExisting(Arc::clone(&pipeline.sink)));
+            pipeline.sink_store = Arc::new(NoScan(Arc::clone(&pipeline.sink_store)));
+        }
+        if let Some(sink) = &route.sink.sink {
+            self.mark_replica(sink.as_ref(), ownership.owner()).await?;
+        }
+        let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
+        let result = pipeline.run(&mut repairs).await;
+        // Mark the replica again. Its own pipeline may have reacted to the first mark, and resynced before our last
+        // writes arrived.
+        if let Some(sink) = &route.sink.sink {
+            let marked = self.mark_replica(sink.as_ref(), ownership.owner()).await;
+            if result.is_ok() {
+                marked?;
+            }
+        }
+        halting.abort();
+        let sink = Arc::clone(&pipeline.sink);
+        drop(pipeline);
+        if let Err(error) = result {
+            // The stream left no record, so no later run will need the journal.
+            if matches!(sink.inspect(&self.stream).await, Ok(None)) {
+                self.unregister().await;
+            }
+            return Err(self.explained(error, past));
+        }
+        if !*past.done().borrow() {
+            return Ok(false);
+        }
+        if let Some(record) = sink.inspect(&self.stream).await? {
+            if record.owner != *ownership.owner() {
+                return Err(Error::fenced("another process has claimed the destination").during(self.attempt()));
+            }
+            sink.forget(&self.stream, &record).await?;
+        }
+        self.unregister().await;
+        Ok(true)
+    }
+
+    /// Adds context for the operator to the error that ended the pipeline.
+    fn explained(&self, error: Error, past: &Past) -> Error {
+        if let Some(wrong) = past.last_error() {
+            return wrong.during(self.attempt());
+        }
+        if error.fault() != Fault::Corrupt || self.verb != "replay" {
+            return error.during(self.attempt());
+        }
+        Error::corrupt(format!(
+            "cannot {}: the destination does not hold the state at `--from`; create that state first with \
+             `driftless restore --at` ({error})",
+            self.attempt()
+        ))
+    }
+
+    /// Registers the stream as a reader of the journal, so that retention keeps the segments that the stream needs.
+    async fn register(&self, needs: u64) {
+        let cursor = Cursor::new(self.stream.to_string(), needs, wall_clock());
+        let written = self.reading(move |disk, _| cursor.write(&**disk)).await;
+        if let Err(error) = written {
+            tracing::warn!(
+                %error,
+                "cannot register as a reader of the journal; the journal may remove changes that are still needed"
+            );
+        }
+    }
+
+    async fn unregister(&self) {
+        let name = self.stream.to_string();
+        if let Err(error) = self.reading(move |disk, _| Cursor::remove(&**disk, &name)).await {
+            tracing::warn!(
+                %error,
+                "cannot remove this command from the readers of the journal; the journal keeps changes that no \
+                 reader needs"
+            );
+        }
+    }
+}
+
+/// Sets `halt` when the destination has everything (`done`), or when `stop` is set.
+async fn until_either(mut done: watch::Receiver<bool>, mut stop: watch::Receiver<bool>, halt: watch::Sender<bool>) {
+    tokio::select! {
+        () = stopping(&mut done) => {}
+        () = stopping(&mut stop) => {}
+    }
+    halt.send_replace(true);
+    // Do not drop `halt` before the caller aborts this task.
+    std::future::pending::<()>().await;
+}
+
+/// Finds a time or position in a journal. Returns `None` if the journal does not reach back that far.
+///
+/// # Errors
+/// Config, if the time is in the future. Those of [`Bound::resolve`], and of reading the journal.
+pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u64) -> Result<Option<RecoveryPoint>> {
+    if matches!(bound, Bound::Time(time) if *time > wall_clock()) {
+        return Err(Error::config(format!("{bound} is in the future")));
+    }
+    match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
+        // The journal does not know what happened before it was created.
+        Ok(found) if found.latest == 0 && matches!(bound, Bound::Time(time) if *time < time_range(disk)?.0) => Ok(None),
+        Err(error) if error.fault() == Fault::PositionLost => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Returns a journal's creation time (by the writer's clock) and the newest commit time in it. An unknown time is 0.
+pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<(Micros, Micros)> {
+    let segments = list(disk)?;
+    let made = segments.first().map_or(0, |first| first.made);
+    Ok((made, segments.iter().map(|segment| segment.latest).max().unwrap_or(0)))
+}
+
+/// Reads a speed: `max`, or a factor such as `10x`.
+///
+/// # Errors
+/// Config, for any other text.
+pub(super) fn speed(text: &str) -> Result<Speed> {
+    if text == "max" {
+        return Ok(Speed::Max);
+    }
+    let times = text.strip_suffix('x').and_then(|times| times.parse::<f64>().ok());
+    match times.filter(|times| times.is_finite() && *times > 0.0) {
+        Some(times) => Ok(Speed::Times(times)),
+        None => Err(Error::config(format!("cannot read the speed {text:?}: write `max`, or a factor such as `10x`"))),
+    }
+}

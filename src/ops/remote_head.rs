@@ -1,0 +1,148 @@
+//! Asks the running process for the source's head. With DynamoDB Streams, only the process that reads the stream knows
+//! the head.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, PartitionId, Position};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::telemetry::waits::waiting;
+use serde_json::{Map, Value};
+use tokio::time::sleep;
+
+use crate::ops::control::{self, Request};
+use crate::ops::local::Local;
+
+/// LIMIT: how long to wait for the running process to report the head, which it knows only after catching up. One day
+/// is enough: DynamoDB Streams keep changes for a day, so a process that is further behind cannot catch up.
+const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Pause before another request, after the running process went away.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Wraps a source that another process follows, and asks that process for the head if necessary.
+pub(super) struct RemoteHead {
+    /// The wrapped source, opened by this process.
+    pub(super) inner: Arc<dyn Source>,
+    /// Local state of the process that follows the source, with its control socket.
+    pub(super) local: Local,
+    /// The checkpoint that all lanes of the copy have passed. After a gap, `inner` may report a head with partitions
+    /// that this checkpoint lacks. The wrapper then asks the running process for the head instead.
+    pub(super) frontier: Checkpoint,
+}
+
+/// Asks the running process for the source's head. If the process is behind, the answer may come only after the process
+/// has caught up. Returns `None` if no process runs.
+async fn ask(local: &Local) -> Result<Option<Value>> {
+    loop {
+        match waiting("the running process to catch up with the source", control::ask(local, Request::Head, TIMEOUT))
+            .await
+        {
+            // The process went away; another one may have started.
+            Err(error) if error.fault() == Fault::Transient => sleep(PAUSE).await,
+            answer => return answer,
+        }
+    }
+}
+
+impl Source for RemoteHead {
+    /// Returns an empty checkpoint if neither the source nor a running process knows the head.
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        Box::pin(async {
+            let head = self.inner.head().await?;
+            let is_known = head.iter().all(|(partition, _)| self.frontier.names(partition));
+            if !head.is_empty() && (is_known || self.frontier.is_empty()) {
+                return Ok(head);
+            }
+            match ask(&self.local).await? {
+                Some(answer) => from_json(&answer),
+                None => Ok(head),
+            }
+        })
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.pin()
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.repin()
+    }
+
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        self.inner.kept()
+    }
+
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+        self.inner.keep(from)
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        self.inner.tail(from, pool)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.inner.is_near_limit()
+    }
+}
+
+/// Converts a head to JSON for the control socket. Leaves out closed partitions: a copy that has the changes of a child
+/// partition also has those of its parent.
+pub(super) fn to_json(head: &Checkpoint) -> Value {
+    let open = head.iter().filter(|(_, at)| **at != Position::End);
+    Value::Object(open.map(|(partition, at)| (partition.to_string(), at.to_string().into())).collect())
+}
+
+fn from_json(answer: &Value) -> Result<Checkpoint> {
+    let other = "cannot ask the running process for the head: it runs another version of driftless; restart it";
+    let broken = || Error::corrupt(other);
+    let all: &Map<String, Value> = answer.as_object().ok_or_else(broken)?;
+    let place = |(partition, at): (&String, &Value)| {
+        let at = at.as_str().ok_or_else(broken)?.parse().map_err(|_| broken())?;
+        Ok((PartitionId::new(partition.as_str()), at))
+    };
+    all.iter().map(place).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unanswered_request_is_repeated_while_the_process_runs() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = Local::new(dir.path(), "stream");
+        local.make().unwrap();
+        let listener = UnixListener::bind(local.file("control.sock")).unwrap();
+        let serving = tokio::spawn(async move {
+            drop(listener.accept().await.unwrap());
+            let (mut stream, _) = listener.accept().await.unwrap();
+            BufReader::new(&mut stream).read_line(&mut String::new()).await.unwrap();
+            stream.write_all(b"{\"ok\":{\"a\":\"@1\"}}\n").await.unwrap();
+        });
+        let answer = ask(&local).await.unwrap().unwrap();
+        assert_eq!(from_json(&answer).unwrap().iter().count(), 1);
+        serving.await.unwrap();
+        assert_eq!(ask(&local).await.unwrap(), None);
+    }
+
+    #[test]
+    fn head_is_sent_over_the_socket_without_closed_partitions() {
+        let all = [("a", Position::at("1/2")), ("b", Position::Start)];
+        let head: Checkpoint = all.into_iter().map(|(name, at)| (PartitionId::new(name), at)).collect();
+        let mut whole = head.clone();
+        whole.advance(&PartitionId::new("c"), &Position::End);
+        assert_eq!(from_json(&to_json(&whole)).unwrap(), head);
+        for broken in ["null", "{\"a\": 1}", "{\"a\": \"x\"}"] {
+            assert!(from_json(&serde_json::from_str(broken).unwrap()).is_err());
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! `replay`: writes a range of past changes from the journal into the destination.
+//!
+//! The changes pass through the configured filters. The destination must already have the state at the beginning of the
+//! range. `replay` does not check this in advance, but stops if the destination lacks a row that a change needs.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Layout, Op, Row, family};
+use driftless_core::pool::Pool;
+use driftless_engine::status::Shared;
+use driftless_journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
+use driftless_journal::{Disk, Keys, Reader};
+use driftless_teleport::filter::classes;
+use tokio::sync::watch;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::journal::{Bound, time};
+use crate::ops::outcome::{PlannedChanges, Replayed};
+use crate::ops::past::{Coverage, PastRun, seek, speed, time_range};
+use crate::ops::route::Route;
+use crate::ops::view::positions;
+
+/// What to replay.
+#[derive(Clone, Debug)]
+pub struct ReplayOptions {
+    /// Where to start: after everything that was committed up to a time, or after a position.
+    pub from: Bound,
+    /// Where to end; if missing, at the current end of the journal.
+    pub until: Option<Bound>,
+    /// Speed of the replay, relative to the commit times: `max`, or a factor such as `10x`.
+    pub speed: Option<String>,
+    /// Whether to write even if the destination is the pipeline's copy, or holds another cluster.
+    pub force: bool,
+}
+
+impl ReplayOptions {
+    fn request(&self) -> String {
+        match &self.until {
+            Some(until) => format!("replay --from {} --until {until}", self.from),
+            None => format!("replay --from {}", self.from),
+        }
+    }
+}
+
+/// Runs a replay. Returns `None` if told to stop before the end. The same replay then continues where it stopped.
+///
+/// # Errors
+/// Config, if the range cannot be replayed, or if the destination is refused. Corrupt, if the journal is damaged,
+/// or if a change does not find its row. PositionLost, if the journal has a gap.
+pub async fn replay(
+    config: &Config,
+    pipeline: &Pipeline,
+    options: &ReplayOptions,
+    status: Shared,
+    stop: watch::Receiver<bool>,
+) -> Result<Option<Replayed>> {
+    let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
+    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let request = options.request();
+    let (covers, begins) = match work.unfinished(&request).await? {
+        Some(covers) => (covers, false),
+        None => (find(&work, options, request).await?, true),
+    };
+    let (found, past, route) = open(&work, &covers, speed).await?;
+    work.admit(&route, &covers, begins).await?;
+    let done = work.run(route, &past, found.needs, status, stop).await?;
+    Ok(done.then(|| replayed(pipeline, &covers, &found)))
+}
+
+/// Counts the changes that a replay would write, by table or class of items. Touches no destination.
+///
+/// # Errors
+/// Those of [`replay`].
+pub async fn dry_run(
+    config: &Config,
+    pipeline: &Pipeline,
+    options: &ReplayOptions,
+) -> Result<(Replayed, Vec<PlannedChanges>)> {
+    let work = PastRun::new(config, pipeline, "replay", options.force)?;
+    let covers = find(&work, options, options.request()).await?;
+    let (found, past, route) = open(&work, &covers, Speed::Max).await?;
+    let source = route.source.source.as_ref().ok_or_else(|| Error::bug("cannot replay: no source is open"))?;
+    let pool = Pool::for_memory(config.memory_of_one());
+    let mut tail = source.tail(&covers.begin, &pool).await?;
+    let mut planned = Vec::new();
+    let done = past.done();
+    while !*done.borrow() {
+        let batch = tail.next().await?;
+        count(&batch, route.source.layout, &mut planned);
+        let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
+        tail.release(&upto).await?;
+    }
+    planned.sort_by(|a, b| a.what.cmp(&b.what));
+    Ok((replayed(pipeline, &covers, &found), planned))
+}
+
+fn count(batch: &Batch, layout: Layout, planned: &mut Vec<PlannedChanges>) {
+    for row in batch.rows().filter(|row| !row.is_left_out()) {
+        let what = category(row, layout);
+        let index = planned.iter().position(|known| known.what == what).unwrap_or_else(|| {
+            planned.push(PlannedChanges { what: what.into_owned(), ..PlannedChanges::default() });
+            planned.len() - 1
+        });
+        let counts = &mut planned[index];
+        match row.op {
+            Op::Put => counts.puts += 1,
+            Op::Patch => counts.patches += 1,
+            Op::Delete => counts.deletes += 1,
+            Op::Clear => counts.clears += 1,
+        }
+    }
+}
+
+/// Returns the table or class under which a change is counted. The name holds nothing secret.
+fn category(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
+    if layout == Layout::Raw {
+        return row.table.name.trim_start_matches('!').into();
+    }
+    match (row.op, classes::of(row.key)) {
+        (Op::Clear, _) => "all".into(),
+        (_, Some(known)) => known.class.name().into(),
+        (_, None) => family(row.key).unwrap_or("other").into(),
+    }
+}
+
+fn replayed(pipeline: &Pipeline, covers: &Coverage, found: &Survey) -> Replayed {
+    Replayed {
+        name: pipeline.name.clone(),
+        from: positions(&covers.begin),
+        until: positions(&covers.end),
+        changes: found.changes,
+        first: time(found.first),
+        last: time(found.last),
+    }
+}
+
+/// Reads the range once to check it, and opens a route from the journal to the destination.
+async fn open(work: &PastRun<'_>, covers: &Coverage, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
+    let span = work.span(covers);
+    let past = Past::new(span.clone(), speed);
+    let found = work.reading(move |_, _| survey(&span)).await?;
+    let route = work.route(Arc::clone(&past), Arc::new(EmptyStore), &found.tables, covers)?;
+    Ok((found, past, route))
+}
+
+/// Finds the start and the end of the replay in the journal as it is now.
+async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<Coverage> {
+    let (from, until) = (options.from.clone(), options.until.clone());
+    let ends = work.reading(move |disk, keys| {
+        let through = Reader::settled(&**disk);
+        let begin = locate(disk, keys, &from, through)?;
+        let end = match until {
+            Some(until) => locate(disk, keys, &until, through)?,
+            None => find_point(disk, keys, &Resolved::End, through)?,
+        };
+        if !end.at.covers(&begin.at) {
+            return Err(Error::config("`--until` is before `--from`"));
+        }
+        Ok((begin, end.at))
+    });
+    let (begin, end) = ends.await?;
+    let (whole, frame) = (begin.at.clone(), begin.frame);
+    Ok(Coverage { request, snapshot: 0, whole, begin: begin.at, frame, end, later: true })
+}
+
+/// Finds a time or position in the journal. Fails if the journal does not hold it.
+fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
+    if let Some(found) = seek(bound, disk, keys, through)? {
+        return Ok(found);
+    }
+    let (earliest, latest) = time_range(disk)?;
+    let (earliest, latest) = (time(earliest).unwrap_or_default(), time(latest).unwrap_or_default());
+    Err(Error::config(format!("cannot find {bound}: the journal holds only changes from {earliest} to {latest}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::model::{PartitionId, Position, Steps};
+
+    use super::*;
+
+    #[test]
+    fn changes_are_counted_by_class_without_their_keys() {
+        let mut batch = Batch::unpooled();
+        batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+        let table = batch.table(&Arc::default());
+        for key in ["/tokens/planted", "/unknown/class/planted", "planted", "/plan ted/x"] {
+            batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
+        }
+        batch.push(Op::Delete, false, table, b"/tokens/planted", b"", 0);
+        // What remains of a change that a filter left out.
+        batch.push(Op::Delete, true, table, b"", b"", 0);
+        let mut planned = Vec::new();
+        count(&batch, Layout::Teleport, &mut planned);
+        let told: Vec<_> = planned.iter().map(|sort| (sort.what.as_str(), sort.puts, sort.deletes)).collect();
+        assert_eq!(told, [("tokens", 1, 1), ("/unknown/", 1, 0), ("other", 2, 0)]);
+    }
+}

@@ -1,0 +1,108 @@
+//! `restore`: reads a past state of a source from the journal, and writes it into an empty destination.
+//!
+//! The command writes the newest snapshot that was complete at the requested moment, and then the changes after that
+//! snapshot. It stops just before the first transaction that was committed after the requested moment.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::store::Store as _;
+use driftless_engine::status::Shared;
+use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
+use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
+use tokio::sync::watch;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::journal::{Bound, time};
+use crate::ops::outcome::Restored;
+use crate::ops::past::{Coverage, PastRun, seek};
+use crate::ops::view::positions;
+
+/// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
+/// stopped.
+///
+/// # Errors
+/// Config, if that state cannot be restored, or if the destination is not empty. Corrupt, if the journal is damaged.
+/// PositionLost, if the journal has a gap.
+pub async fn restore(
+    config: &Config,
+    pipeline: &Pipeline,
+    at: &Bound,
+    force: bool,
+    status: Shared,
+    stop: watch::Receiver<bool>,
+) -> Result<Option<Restored>> {
+    let work = PastRun::new(config, pipeline, "restore", force)?;
+    let request = format!("restore --at {at}");
+    let (covers, begins) = match work.unfinished(&request).await? {
+        Some(covers) => (covers, false),
+        None => (find(&work, at, request).await?, true),
+    };
+    if !covers.later {
+        tracing::warn!(
+            %at,
+            "the journal may end before the requested time, so the restored state may lack the last changes"
+        );
+    }
+    let (span, number) = (work.span(&covers), covers.snapshot);
+    let (found, pages, snapshot) = work
+        .reading(move |disk, keys| {
+            let found = survey(&span)?;
+            let snapshot = snapshots(disk, keys)?.into_iter().find(|snapshot| snapshot.id == number);
+            let gone = || Error::position_lost(format!("the journal no longer has snapshot {number}"));
+            let snapshot = snapshot.ok_or_else(gone)?;
+            let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
+            Ok((found, pages, snapshot))
+        })
+        .await?;
+    let items = pages.items();
+    let past = Past::new(work.span(&covers), Speed::Max);
+    let tables = pages.tables().await?;
+    let route = work.route(Arc::clone(&past), Arc::new(pages), &tables, &covers)?;
+    work.admit(&route, &covers, begins).await?;
+    let needs = found.needs.min(snapshot.began);
+    if work.may_hold_data {
+        tracing::warn!("the restore keeps items that only the destination has");
+    }
+    let done = work.run(route, &past, needs, status, stop).await?;
+    Ok(done.then(|| Restored {
+        name: pipeline.name.clone(),
+        at: at.to_string(),
+        snapshot: snapshot.id,
+        snapshot_ended: time(snapshot.ended_at),
+        items,
+        changes: found.changes,
+        last: time(found.last),
+        place: positions(&covers.end),
+        later: covers.later,
+    }))
+}
+
+/// Finds the snapshot and the end of the changes in the journal as it is now.
+async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<Coverage> {
+    let at = at.clone();
+    let found = work.reading(move |disk, keys| {
+        let through = Reader::settled(&**disk);
+        let end = seek(&at, disk, keys, through)?;
+        let base = end.as_ref().map(|end| base(disk, keys, end)).transpose()?.flatten();
+        match (base, end) {
+            (Some(base), Some(end)) => Ok((base, end)),
+            _ => Err(unrestorable(disk, keys, &at)?),
+        }
+    });
+    let (base, RecoveryPoint { at: end, has_more: later, .. }) = found.await?;
+    let (begin, whole) = (base.begin, base.whole);
+    Ok(Coverage { request, snapshot: base.snapshot.id, begin, frame: base.snapshot.began, whole, end, later })
+}
+
+/// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
+fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
+    let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().next();
+    let Some(from) = oldest.and_then(|snapshot| time(snapshot.ended_at)) else {
+        return Ok(Error::config(
+            "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \
+             `run` takes snapshots, and how often",
+        ));
+    };
+    Ok(Error::config(format!("{at} is out of range; the journal can restore any moment from {from} on")))
+}

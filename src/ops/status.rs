@@ -1,0 +1,250 @@
+//! `status`: shows the status that the running process reports. If no process answers, derives the status from the
+//! destination's records and the source's head.
+//!
+//! The command claims nothing and changes nothing. It also works while the source is unreachable, which is when
+//! operators most need to know how current the copy is. If the status of one pipeline cannot be read, the others are
+//! still shown.
+
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Position, StreamRecord, WalkId};
+use driftless_engine::plan::{self, Plan};
+use driftless_engine::status::State;
+use futures_util::future::join_all;
+
+use crate::config::{Config, Pipeline};
+use crate::ops::control::{self, Request};
+use crate::ops::local::Local;
+use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::route::{Route, sink_of};
+use crate::ops::view::{View, Views, positions, was_consistent};
+use crate::ops::{owner, promote, wall_clock};
+
+/// How often to poll the stream's record.
+const POLL: Duration = Duration::from_millis(250);
+
+/// Returns the status of every configured pipeline. If a status cannot be read, its row shows the error. The first such
+/// error is also returned.
+pub async fn status(config: &Config) -> (Views, Result<()>) {
+    let (mut pipelines, mut first_error) = (Vec::with_capacity(config.pipelines.len()), None);
+    let mut results = join_all(config.pipelines.iter().map(|pipeline| of_pipeline(config, pipeline))).await;
+    for pipeline in &config.object_pipelines {
+        results.push(async { once::status(&ObjectRoute::open(config, pipeline)?).await }.await);
+    }
+    for (name, result) in config.names().into_iter().zip(results) {
+        pipelines.push(result.unwrap_or_else(|error| {
+            let reason = error.to_string();
+            first_error.get_or_insert(error);
+            View { name: name.to_owned(), state: "unknown".into(), reason, ..View::default() }
+        }));
+    }
+    (Views { pipelines }, first_error.map_or(Ok(()), Err))
+}
+
+/// Returns the status that the running process reports; `None` if no process answers.
+pub(super) async fn ask(local: &Local, timeout: Duration) -> Result<Option<View>> {
+    let Ok(Some(answer)) = control::ask(local, Request::Status, timeout).await else { return Ok(None) };
+    let other = |_| Error::corrupt("cannot ask the running process: it runs another version of driftless; restart it");
+    serde_json::from_value(answer).map_err(other)
+}
+
+pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
+    let route = Route::open(config, pipeline)?;
+    if let Some(view) = ask(&route.local, route.timing.limits.status).await? {
+        return route.refuse_other_sides().map(|()| view);
+    }
+    let (seen, head, mark) = tokio::join!(Seen::read(&route), head(&route), promote::mark::read(&route));
+    let seen = seen?;
+    if let Ok(Some(mark)) = mark {
+        let at = jiff::Timestamp::from_microsecond(mark.at).map(|at| at.to_string()).unwrap_or_default();
+        let reason = format!("the destination was promoted at {at}: it is the live store now, and nothing is copied");
+        return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
+    }
+    let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
+    if let Some(topic) = route.source.topic() {
+        view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
+    }
+    if let Some(record) = &seen.record
+        && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
+    {
+        view.state = remote_state(record, &route.scope.extent, view.consistent).to_owned();
+        view.reason = format!("run by another process, {}", record.owner.0);
+    }
+    if let Some(found) = route.local.differences() {
+        view.reason.push_str(&format!("; {found}"));
+    }
+    let ended = route.local.end_reason();
+    if !ended.is_empty() && view.state == "stopped" {
+        view.reason.push_str(&format!("; the last process ended with: {ended}"));
+    }
+    if let Err(error) = head {
+        view.reason.push_str(&format!("; the source did not answer: {error}"));
+    }
+    Ok(view)
+}
+
+pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
+    let source = route.source.source.as_ref();
+    let source =
+        source.ok_or_else(|| Error::bug("cannot ask the source for its newest position: no source is open"))?;
+    let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
+    tokio::time::timeout(route.timing.limits.answer, source.head()).await.map_err(silent)?
+}
+
+/// Returns whether a process runs the stream, on this machine or another.
+///
+/// # Errors
+/// When the destination does not answer.
+pub(super) async fn is_running(route: &Route) -> Result<bool> {
+    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, route.timing.limits.status).await
+        && !matches!(answer["state"].as_str(), None | Some("standby" | "stopped"))
+    {
+        return Ok(true);
+    }
+    Seen::read(route).await?.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await
+}
+
+/// The destination's record of the stream, if it has one, and when it was read.
+pub(super) struct Seen {
+    pub(super) record: Option<StreamRecord>,
+    at: Instant,
+}
+
+impl Seen {
+    pub(super) async fn read(route: &Route) -> Result<Self> {
+        Ok(Self { record: inspect(route).await?, at: Instant::now() })
+    }
+
+    /// Returns whether a process on another machine runs the stream, by watching the record for changes until `watch`
+    /// after it was read. So a wait for a silent source in between counts. To detect a process on this machine, ask its
+    /// control socket first.
+    pub(super) async fn is_run_elsewhere(&self, route: &Route, watch: Duration) -> Result<bool> {
+        let ours = owner::peek(&route.local);
+        let Some(record) = self.record.as_ref().filter(|record| ours.as_ref() != Some(&record.owner)) else {
+            return Ok(false);
+        };
+        loop {
+            let is_last = self.at.elapsed() >= watch;
+            let has_changed = inspect(route).await?.is_some_and(|later| later.activity() != record.activity());
+            if has_changed || is_last {
+                return Ok(has_changed);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+/// Reads the destination's record of the stream, or returns `None` if there is none.
+pub(super) async fn inspect(route: &Route) -> Result<Option<StreamRecord>> {
+    sink_of(&route.sink)?.inspect(&route.stream).await
+}
+
+fn next_step(record: &StreamRecord, extent: &str) -> Plan {
+    let lanes: Vec<Checkpoint> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
+    plan::plan(&lanes, extent, false, record.foreign)
+}
+
+fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> &'static str {
+    match next_step(record, extent) {
+        Plan::Follow if covered => "following",
+        Plan::Follow => "catching_up",
+        Plan::Resync { generation } => State::of_resync(generation).0.word(),
+        Plan::Pin { .. } | Plan::Load { .. } => "snapshot",
+    }
+}
+
+/// Whether `clone` has finished this copy, and no process has followed the source since.
+pub(super) fn is_copied_once(record: &StreamRecord) -> bool {
+    let frontier = record.frontier();
+    *frontier.get(&WalkId::Clone(plan::newest_clone(std::slice::from_ref(&frontier))).id()) == Position::End
+}
+
+/// Returns the status that the destination's record and the source's head show, without a running process. Pure.
+fn from_records(name: &str, extent: &str, record: Option<&StreamRecord>, head: Option<&Checkpoint>) -> View {
+    let frontier = record.map(StreamRecord::frontier).unwrap_or_default();
+    let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
+    let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
+    let was_consistent = covered || was_consistent(&frontier);
+    let reason = match record {
+        None => "nothing was copied yet",
+        Some(record) if is_copied_once(record) => "copied once; no process follows the source",
+        Some(_) if !was_consistent => "the copy is not complete; no process of this machine runs the pipeline",
+        Some(_) => "no process of this machine runs the pipeline",
+    };
+    View {
+        name: name.to_owned(),
+        state: "stopped".into(),
+        consistent: covered,
+        was_consistent,
+        lag_seconds: covered.then_some(0.0),
+        lag_changes: covered.then_some(0),
+        frontier: positions(&frontier),
+        head: head.map(positions).unwrap_or_default(),
+        epoch: record.map_or(0, |record| record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0)),
+        reason: reason.into(),
+        ..View::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::model::{LaneRecord, Owner, PartitionId, Scope};
+
+    use super::*;
+
+    fn record(marks: &[(&str, Position)]) -> StreamRecord {
+        let mut checkpoint: Checkpoint =
+            marks.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
+        checkpoint.advance(&plan::scope("all"), &Position::End);
+        StreamRecord {
+            format: StreamRecord::FORMAT,
+            owner: Owner("us".into()),
+            scope: Scope { layout: String::new(), extent: "all".into(), lanes: 1 },
+            foreign: false,
+            lanes: vec![LaneRecord { epoch: 4, number: 9, heartbeat: 0, checkpoint }],
+        }
+    }
+
+    #[test]
+    fn records_show_whether_the_copy_is_complete_and_current() {
+        let head: Checkpoint = [(PartitionId::new("p"), Position::at("2"))].into_iter().collect();
+        let marks = |snapshot: Position, at: &str| {
+            record(&[("!snapshot/1", snapshot), ("!loaded", Position::End), ("p", Position::at(at))])
+        };
+        let view = |record: Option<&StreamRecord>| from_records("s", "all", record, Some(&head));
+        let caught_up = view(Some(&marks(Position::End, "2")));
+        assert!(caught_up.consistent);
+        assert_eq!((caught_up.lag_seconds, caught_up.epoch), (Some(0.0), 4));
+        assert_eq!((caught_up.frontier.as_str(), caught_up.head.as_str()), ("p @2", "p @2"));
+        let behind = view(Some(&marks(Position::End, "1")));
+        assert!(!behind.consistent);
+        assert_eq!(behind.lag_seconds, None);
+        let unfinished = view(Some(&record(&[("!snapshot/1", Position::Start), ("p", Position::at("2"))])));
+        assert!(!unfinished.consistent && unfinished.reason.contains("not complete"));
+        let once = view(Some(&record(&[("!clone/1", Position::End), ("!loaded", Position::End)])));
+        assert!(!once.consistent && once.reason.contains("copied once"));
+        assert_eq!(view(None).reason, "nothing was copied yet");
+    }
+
+    #[test]
+    fn complete_copy_is_known_while_the_source_is_away() {
+        let view = |marks: &[(&str, Position)]| from_records("s", "all", Some(&record(marks)), None);
+        let (walked, begun, at) = (Position::End, Position::Start, ("p", Position::at("2")));
+        let settled =
+            [("!snapshot/2", walked.clone()), ("!settled/2", walked.clone()), ("!loaded", walked.clone()), at];
+        let whole = view(&settled);
+        assert_eq!((whole.consistent, whole.was_consistent, whole.frontier.as_str()), (false, true, "p @2"));
+        assert!(!whole.reason.contains("not complete"), "{}", whole.reason);
+        let replaced = [&settled[..], &[("!replaced", walked.clone())]].concat();
+        let copied = [("!snapshot/1", begun.clone()), ("p", Position::at("2"))];
+        // The copy was complete once, and a gap is being resynced.
+        let resynced = [("!snapshot/3", begun.clone()), ("!sweep/3", begun), ("!loaded", walked.clone())];
+        // The source was read to its end, but the copy has not reached the head that was requested after that.
+        let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
+        for marks in [&replaced[..], &copied, &resynced, &mixed] {
+            let half = view(marks);
+            assert!(!half.was_consistent && half.reason.contains("not complete"), "{marks:?}: {}", half.reason);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! `verify`: compares both sides. With `--repair`, first lets the owner of the pipeline correct the copy.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::diff::compare::Difference;
+use driftless_engine::diff::verify;
+use driftless_engine::flow::live_cluster::time;
+use driftless_engine::plan;
+use driftless_engine::status::Shared;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::config::{Config, Pipeline};
+use crate::ops::control::{self, Request};
+use crate::ops::outcome::Verified;
+use crate::ops::remote_head::RemoteHead;
+use crate::ops::route::Route;
+use crate::ops::run::REPAIR_STOPPED;
+use crate::ops::view::positions;
+use crate::ops::{copy, owner, status, work};
+
+/// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Pause between two checks whether the destination is complete.
+const POLL: Duration = Duration::from_millis(20);
+
+/// A key in which the sides differ: its table (empty in key-value layouts), the key, and the difference.
+pub type Sample = (String, Vec<u8>, Difference);
+
+/// Compares both sides of a pipeline. Returns the result and at most `show` differing keys.
+///
+/// # Errors
+/// When a side cannot be read, or the copy could not be repaired.
+pub async fn verify(
+    config: &Config,
+    pipeline: &Pipeline,
+    repair: bool,
+    takeover: bool,
+    show: usize,
+) -> Result<(Verified, Vec<Sample>)> {
+    let begun = Instant::now();
+    let repaired = if repair { Box::pin(repair_copy(config, pipeline, takeover)).await? } else { 0 };
+    // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
+    let route = Route::open(config, pipeline)?;
+    let mut sides = work::sides(&route, pipeline.lag_budget)?;
+    let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
+    sides.source = Arc::new(RemoteHead { inner: sides.source, local: route.local.clone(), frontier });
+    sides.live = status::is_running(&route).await?;
+    route.sink.measure().await?;
+    let verdict = verify::verify(&sides, show).await?;
+    let mut unseen = verdict.refused.clone();
+    unseen.extend(route.unseen(true).await?);
+    let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
+    let count = verdict.differences() + rows;
+    let verified = Verified {
+        name: pipeline.name.clone(),
+        equal: count == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
+        live: verdict.live,
+        compared: verdict.compared,
+        missing: verdict.missing,
+        extra: verdict.extra,
+        different: verdict.different + rows,
+        unsettled: verdict.unsettled,
+        repaired,
+        left_out: verdict.left_out,
+        unseen: unseen.into_iter().map(|unseen| unseen.what).collect(),
+        head: positions(&verdict.head),
+        seconds: begun.elapsed().as_secs_f64(),
+    };
+    // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
+    let at = time(sides.clock.wall());
+    let found = format!("a comparison at {at} found that the copy differs from the source (rows: {count})");
+    route.local.save_differences((count > 0).then_some(&found));
+    Ok((verified, verdict.samples))
+}
+
+/// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
+/// Otherwise this process claims the pipeline.
+async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Result<u64> {
+    let mut route = Route::open(config, pipeline)?;
+    let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
+    if let Some(answer) = waiting("the running process to compare both sides and repair the copy", repaired).await? {
+        let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
+        return answer["repaired"].as_u64().ok_or_else(|| Error::corrupt(other));
+    }
+    let Some(ownership) = owner::acquire(&route.local)? else {
+        return Err(Error::transient(format!(
+            "cannot repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
+            route.stream,
+            route.local.lock_advice()
+        )));
+    };
+    route.keep_lanes().await?;
+    let (stop, stopped) = watch::channel(false);
+    let (requests, mut repairs) = mpsc::channel(1);
+    let owner = ownership.owner().clone();
+    let shared = Shared::new(&pipeline.name);
+    let record = status::inspect(&route).await?;
+    let mut work = work::pipeline(&route, config, pipeline, owner, takeover, shared.clone(), stopped)?;
+    if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
+        // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
+        // reads.
+        work.settings.starts_with_diff = true;
+        let copied = copy::once(work, &route, pipeline).await?;
+        return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
+    }
+    let (asked, answer) = oneshot::channel();
+    requests.send(asked).await.map_err(|_| Error::bug("cannot ask for a repair"))?;
+    let mut running = std::pin::pin!(work.run(&mut repairs));
+    let gone = || Error::transient(REPAIR_STOPPED);
+    let tally = tokio::select! {
+        result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+        answer = answer => answer.map_err(|_| gone())?,
+    };
+    if tally.is_ok() {
+        // Wait until the destination has recorded that the copy is complete. If the source is lost, `promote` needs
+        // that record.
+        let whole = async {
+            while !shared.get().consistent {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        tokio::select! {
+            result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+            () = waiting("the copy to catch up with the source", whole) => {}
+        }
+    }
+    stop.send(true).map_err(|_| Error::bug("cannot stop the pipeline after the repair"))?;
+    running.await?;
+    tally.map(|tally| tally.repaired())
+}

@@ -1,0 +1,70 @@
+//! The backends of this build, and the converters between them. No other code of the program names a backend's crate.
+
+#[cfg(all(test, feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+mod tests;
+
+use std::sync::Arc;
+
+use driftless_core::convert::{Bodies, Converter, Events, Largest};
+use driftless_core::endpoint::Registration;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Backend, Layout};
+use driftless_teleport::items::Items;
+
+/// The backends of this build, in the order in which messages name them.
+pub(crate) const ALL: &[Registration] = &[
+    #[cfg(feature = "sqlite")]
+    driftless_sqlite::REGISTRATION,
+    #[cfg(feature = "postgresql")]
+    driftless_postgres::REGISTRATION,
+    #[cfg(feature = "etcd")]
+    driftless_etcd::REGISTRATION,
+    #[cfg(feature = "dynamodb")]
+    driftless_dynamodb::REGISTRATION,
+    #[cfg(feature = "kafka")]
+    driftless_kafka::REGISTRATION,
+];
+
+/// Whether this build has every backend.
+pub(crate) const HAS_ALL_BACKENDS: bool =
+    cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb", feature = "kafka"));
+
+fn registration(backend: Backend) -> Result<&'static Registration> {
+    let found = ALL.iter().find(|registration| registration.backend == backend);
+    found.ok_or_else(|| Error::bug(format!("cannot use backend {backend}: it is not registered")))
+}
+
+/// Returns the converter from the backend `source` to the backend `sink`. `largest` is the size of the largest item
+/// that the sink takes.
+///
+/// # Errors
+/// Config if `layout` does not allow this pair of backends.
+pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Largest) -> Result<Arc<dyn Converter>> {
+    let (from, to) = (registration(source)?, registration(sink)?);
+    if layout == Layout::Teleport {
+        let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
+        return Ok(Arc::new(Items::new(source_codec, sink_codec, source == sink)));
+    }
+    let raw = to.raw.filter(|_| source == sink).ok_or_else(|| {
+        let what = "`layout: raw` needs the same backend on both sides: postgresql, etcd or dynamodb";
+        Error::config(format!("cannot copy from {source} to {sink}: {what}"))
+    })?;
+    Ok(raw(largest))
+}
+
+/// Returns the functions that read and change Teleport's items in the bodies of `backend`.
+///
+/// # Errors
+/// Bug if the backend is not registered.
+pub fn bodies(backend: Backend) -> Result<Arc<dyn Bodies>> {
+    Ok((registration(backend)?.codec)(&Largest::default())?)
+}
+
+/// Returns the functions that read and write Teleport's audit events in the rows of `backend`.
+///
+/// # Errors
+/// Bug if the backend holds no audit events.
+pub fn events(backend: Backend) -> Result<Arc<dyn Events>> {
+    let codec = registration(backend)?.events;
+    codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
+}

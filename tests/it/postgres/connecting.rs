@@ -1,0 +1,52 @@
+//! Connections whose settings come from the configuration or from the environment of the program.
+
+use std::any::Any;
+use std::process::Command;
+
+use driftless_core::error::Fault;
+use driftless_postgres::{Endpoint, Options, Session};
+use driftless_testkit::pg::{self};
+use driftless_testkit::pg_tls::{elsewhere, secure};
+
+#[test]
+fn a_remote_server_is_verified_with_the_systems_roots() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("clone.yaml");
+    let (src, state) = (elsewhere(secure().pg.port, ""), dir.path().join("state"));
+    let yaml = format!(
+        "name: system-roots\nsrc: {{type: postgresql, conn_string: {src:?}}}\ndst: {{type: sqlite, path: copy}}\nstate_dir: {state:?}\n"
+    );
+    std::fs::write(&config, yaml).unwrap();
+    // This variable names another file of roots for OpenSSL and similar libraries.
+    for (roots, code, said) in [
+        ("ca.crt", 0, "there is no replication slot driftless_system_roots"),
+        ("other.crt", 2, "the server's certificate is not trusted"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
+        command.arg("drop-slot").arg("-c").arg(&config).env("SSL_CERT_FILE", secure().certs.join(roots));
+        let output = command.env_remove("SSL_CERT_DIR").output().unwrap();
+        let all = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{roots}: {all}");
+        assert!(all.contains(said), "{roots}: {all}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotated_password_is_read_from_its_file() {
+    let (server, folder) = (pg::primary(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("password");
+    std::fs::write(&file, "planted-old").unwrap();
+    let url = server.url("postgres").replace(pg::PASSWORD, &format!("${{file:{}}}", file.display()));
+    let yaml = format!("src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}");
+    let config = driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
+    let options: &Options = (&*config.pipelines[0].dst as &dyn Any).downcast_ref().unwrap();
+    let endpoint = Endpoint::new(options).unwrap();
+    assert_eq!(endpoint.replication().await.err().unwrap().fault(), Fault::Refused);
+    let error = endpoint.session(&Session::ADMIN).await.unwrap_err();
+    assert!(error.fault() == Fault::Refused && !error.to_string().contains("planted"), "{error}");
+    std::fs::write(&file, pg::PASSWORD).unwrap();
+    for endpoint in [endpoint.to_database("postgres"), endpoint] {
+        endpoint.replication().await.unwrap();
+        endpoint.session(&Session::ADMIN).await.unwrap();
+    }
+}

@@ -1,0 +1,8 @@
+//! The program with PostgreSQL.
+
+mod altered;
+mod check;
+mod connecting;
+mod failover;
+mod tables;
+mod unique;

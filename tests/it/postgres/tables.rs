@@ -1,0 +1,84 @@
+//! Tables that need special care, replicated by the real program.
+
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::until::PATIENCE;
+
+fn route(name: &str) -> (PgDb, PgDb, Site) {
+    let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));
+    let yaml = format!(
+        "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
+         dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
+        source.url(),
+        sink.url()
+    );
+    (source, sink, Site::new(name, &yaml))
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn tables_with_user_defined_types_are_compared_repaired_and_resynced() {
+    let (source, sink, site) = route("usertypes");
+    // More rows than a page or a connection's buffers hold. In the second table, the key has such a type, too.
+    source.run(
+        "create type e as enum ('a', 'b'); create domain d as e;
+         create table t (id int primary key, s e, d d, many e[], x text);
+         insert into t select i, 'a', 'b', '{a,b}', repeat('x', 100) from generate_series(1, 600) i;
+         create table k (s e, n int, x text, primary key (s, n));
+         insert into k select 'b', i, repeat('x', 100) from generate_series(1, 600) i",
+    );
+    let ends = |verb: &str, options: &[&str]| {
+        let status = site.start(verb, options).ended(PATIENCE);
+        assert!(status.success(), "{verb}: {}", site.log());
+    };
+    ends("clone", &[]);
+    ends("verify", &[]);
+    ends("clone", &[]);
+    sink.run("delete from t where id = 300; update k set x = 'other' where n = 500");
+    // No stream ran before, so driftless first compares both sides.
+    let program = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert!(program.stop(PATIENCE).success());
+    sink.run("delete from k where n = 400; update t set s = 'b' where id = 200");
+    ends("verify", &["--repair"]);
+    for table in ["t", "k"] {
+        let rows =
+            format!("select count(*), md5(string_agg(r::text, ',' order by r::text collate \"C\")) from {table} r");
+        assert_eq!(sink.run(&rows), source.run(&rows));
+    }
+}
+
+/// <https://github.com/dimitri/pgcopydb/issues/33> and <https://github.com/dimitri/pgcopydb/issues/844>
+#[test]
+#[ignore = "make test-long"]
+fn changes_of_a_parent_table_do_not_affect_its_children() {
+    let (source, sink, site) = route("inherited");
+    let tables = "create table p (id int primary key, v text, big text); alter table p alter big set storage external;
+        create table c (primary key (id)) inherits (p)";
+    source.run(tables);
+    sink.run(tables);
+    source.run(
+        "insert into p select i, 'parent', repeat('p', 9000) from generate_series(1, 3) i;
+         insert into c select i, 'child', repeat('c', 9000) from generate_series(1, 3) i;
+         create table always (k text primary key, n int generated always as identity, v text);
+         insert into always (k, v) values ('a', '1'), ('b', '1')",
+    );
+    let program = site.start("run", &[]);
+    let alike = |what: &str| {
+        site.until_caught_up(PATIENCE);
+        for rows in
+            ["select * from only p order by id", "select * from c order by id", "select * from always order by k"]
+        {
+            assert_eq!(sink.run(rows), source.run(rows), "{what}");
+        }
+    };
+    alike("the copy");
+    source.run("delete from only p where id = 1; update only p set v = 'other' where id = 2; update only p set id = 4 where id = 3");
+    source.run("update always set v = '2'; update always set n = default where k = 'a'; update always set k = 'c' where k = 'b'");
+    alike("single rows");
+    source.run("truncate only p");
+    alike("all rows");
+    assert_eq!(sink.run("select count(*) from c"), "3");
+    assert!(program.stop(PATIENCE).success());
+}
