@@ -7,7 +7,7 @@ use driftless_core::endpoint::settings_of;
 use driftless_core::model::Layout;
 use driftless_core::yaml::Environment;
 use driftless_dynamodb as dynamodb;
-use driftless_etcd::settings::EtcdSettings;
+use driftless_etcd::EtcdSettings;
 use driftless_postgres as postgres;
 use driftless_sqlite as sqlite;
 use driftless_teleport::filter::classes::Class;

@@ -3,10 +3,7 @@
 //! Types and statuses are those of the API reference. Messages are the service's own where a client could match on
 //! them.
 
-use serde_json::Value as Json;
-
 use crate::value::Item;
-use crate::wire;
 
 /// The types of errors that the simulator returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,24 +138,5 @@ impl Error {
             codes.join(", ")
         );
         Self { reasons, ..Self::new(ErrorKind::TransactionCanceled, message) }
-    }
-
-    /// Returns the JSON body of the response.
-    pub fn body(&self) -> Json {
-        // Only the error for a canceled transaction has `Message` with a capital letter.
-        let word = if self.kind == ErrorKind::TransactionCanceled { "Message" } else { "message" };
-        let reason = |reason: &Reason| {
-            wire::present([
-                ("Code", Some(reason.code.into())),
-                ("Message", reason.message.as_deref().map(Json::from)),
-                ("Item", reason.item.as_ref().map(wire::item_json)),
-            ])
-        };
-        wire::present([
-            ("__type", Some(self.kind.wire().0.into())),
-            (word, Some(self.message.as_str().into())),
-            ("Item", self.item.as_ref().map(wire::item_json)),
-            ("CancellationReasons", (!self.reasons.is_empty()).then(|| self.reasons.iter().map(reason).collect())),
-        ])
     }
 }

@@ -21,7 +21,6 @@
 //! same answers. In this list, each module uses only earlier ones: `number`, `value`, `wire`, `expression`, `table`,
 //! `stream`, `faults`, `world` with its `calls` and `control`, `server`.
 
-mod calls;
 mod control;
 mod error;
 mod expression;

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::number::Number;
 use crate::value::{Item, Value};
 
@@ -131,6 +131,27 @@ fn nested(json: &Json, depth: usize) -> Result<Value> {
             ));
         }
     })
+}
+
+impl Error {
+    /// Returns the JSON body of the response.
+    pub fn body(&self) -> Json {
+        // Only the error for a canceled transaction has `Message` with a capital letter.
+        let word = if self.kind == ErrorKind::TransactionCanceled { "Message" } else { "message" };
+        let reason = |reason: &Reason| {
+            present([
+                ("Code", Some(reason.code.into())),
+                ("Message", reason.message.as_deref().map(Json::from)),
+                ("Item", reason.item.as_ref().map(item_json)),
+            ])
+        };
+        present([
+            ("__type", Some(self.kind.wire().0.into())),
+            (word, Some(self.message.as_str().into())),
+            ("Item", self.item.as_ref().map(item_json)),
+            ("CancellationReasons", (!self.reasons.is_empty()).then(|| self.reasons.iter().map(reason).collect())),
+        ])
+    }
 }
 
 #[cfg(test)]

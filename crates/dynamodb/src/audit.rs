@@ -23,13 +23,15 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use super::body::{self, Attributes, Simple};
-use super::item::EXPIRES;
-use super::layout::Keys;
-use super::ledger::{n, s};
-use super::number::seconds;
-use super::shape::{Index, Part, Shape};
-use super::txn::LARGEST;
+use crate::body::{
+    Attributes, Simple, {self},
+};
+use crate::item::EXPIRES;
+use crate::layout::Keys;
+use crate::ledger::{n, s};
+use crate::number::seconds;
+use crate::shape::{Index, Part, Shape};
+use crate::txn::LARGEST;
 
 const SESSION: &str = "SessionID";
 const INDEX: &str = "EventIndex";
@@ -54,7 +56,7 @@ const LONGEST_SESSION: usize = 2048;
 const SECOND: Micros = 1_000_000;
 
 /// Reads and writes events as Teleport stores them in DynamoDB.
-pub(super) struct AuditTable {
+pub(crate) struct AuditTable {
     table: Arc<Table>,
     shape: Shape,
     keys: Keys,
@@ -62,7 +64,7 @@ pub(super) struct AuditTable {
 
 impl AuditTable {
     /// Describes the table as Teleport creates it. Adds a stream, which a copy in the reverse direction needs.
-    pub(super) fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let part = |name: &str, kind| Part { name: name.to_owned(), kind };
         let search = Index {
             name: "timesearchV2".to_owned(),

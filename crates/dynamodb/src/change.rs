@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure, TransactWriteItem, Update};
 use driftless_core::error::Result;
 
-use super::body::Attributes;
-use super::ledger;
-use super::txn::incomplete;
+use crate::body::Attributes;
+use crate::ledger;
+use crate::txn::incomplete;
 
 /// An update of one item: the attributes that it sets, and the conditions under which it applies.
 #[derive(Default)]

@@ -3,15 +3,17 @@
 use driftless_core::error::Result;
 use driftless_core::model::{Finding, Layout, Level};
 
-use super::connect::Access;
-use super::cut::MAX_KEYS;
-use super::describe::{Described, describe, expiry};
-use super::item::EXPIRES;
-use super::options::{Options, Role};
-use super::read::Reader;
-use super::store::refuse_unless_teleport;
-use super::stream::{self, Streams};
-use super::{create, units};
+use crate::connect::Access;
+use crate::cut::MAX_KEYS;
+use crate::describe::{Described, describe, expiry};
+use crate::item::EXPIRES;
+use crate::options::{Options, Role};
+use crate::read::Reader;
+use crate::store::refuse_unless_teleport;
+use crate::stream::{
+    Streams, {self},
+};
+use crate::{create, units};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
 pub async fn findings(access: &Access) -> Vec<Finding> {

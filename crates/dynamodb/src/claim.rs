@@ -14,13 +14,17 @@ use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, LaneRecord, Position, Slice, StreamId, StreamMark};
 
-use super::change::Change;
-use super::connect::{Access, is_transient};
-use super::fault::{Cause, cause, of_cause, of_reason};
-use super::inspect;
-use super::ledger::{self, Own, SLOTS, Stream, n, s};
-use super::txn::{self, incomplete};
-use super::writer::DynamoLane;
+use crate::change::Change;
+use crate::connect::{Access, is_transient};
+use crate::fault::{Cause, cause, of_cause, of_reason};
+use crate::inspect;
+use crate::ledger::{
+    Own, SLOTS, Stream, n, s, {self},
+};
+use crate::txn::{
+    incomplete, {self},
+};
+use crate::writer::DynamoLane;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed stream has left its reservation of the data table behind, `holder` names that stream.

@@ -7,7 +7,7 @@ use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use driftless_core::error::Result;
 
-use super::connect::Access;
+use crate::connect::Access;
 
 /// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
 pub async fn ahead(access: &Access) -> Result<Option<i64>> {

@@ -9,13 +9,15 @@ use driftless_core::error::Result;
 use driftless_core::model::{Row, Table};
 use serde_json::{Map, Value, json};
 
-use super::body::{self, Attributes};
-use super::layout::Keys;
-use super::shape::Shape;
+use crate::body::{
+    Attributes, {self},
+};
+use crate::layout::Keys;
+use crate::shape::Shape;
 
 /// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]
-pub(super) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
+pub(crate) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
 
 impl Columns for DynamoColumns {
     fn describe(&self, table: &Arc<Table>) -> Result<Description> {

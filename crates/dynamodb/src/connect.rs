@@ -21,10 +21,10 @@ use driftless_core::timing::Limits;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::address::LastAddress;
-use super::fault::{ApiError, Cause, cause, fault};
-use super::options::Options;
-use super::rate_limit::RateLimit;
+use crate::address::LastAddress;
+use crate::fault::{ApiError, Cause, cause, fault};
+use crate::options::Options;
+use crate::rate_limit::RateLimit;
 
 /// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);

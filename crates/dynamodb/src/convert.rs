@@ -7,7 +7,9 @@ use driftless_core::convert::{Bodies, Codec, Converter, LeftOut, Verdict};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Micros, Row};
 
-use crate::item::{self, View};
+use crate::item::{
+    View, {self},
+};
 use crate::shape::Expiries;
 use crate::units;
 
@@ -115,6 +117,6 @@ impl Converter for Raw {
     }
 }
 
-pub(super) fn no_patches() -> Error {
+pub(crate) fn no_patches() -> Error {
     Error::bug("cannot complete a partial row: a DynamoDB source sends only whole rows")
 }

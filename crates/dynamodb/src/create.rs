@@ -17,11 +17,15 @@ use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
 use tokio::time::Instant;
 
-use super::connect::Access;
-use super::describe::{self, Described, describe};
-use super::fault::{Cause, cause};
-use super::ledger::{self, RECORD, STREAM};
-use super::shape::{Index, MaxThroughput, Part, Shape};
+use crate::connect::Access;
+use crate::describe::{
+    Described, describe, {self},
+};
+use crate::fault::{Cause, cause};
+use crate::ledger::{
+    RECORD, STREAM, {self},
+};
+use crate::shape::{Index, MaxThroughput, Part, Shape};
 
 /// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);

@@ -7,10 +7,10 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::error::{Error, Result};
 
-use super::connect::Access;
-use super::fault::{Cause, cause};
-use super::options::Role;
-use super::shape::{Index, MaxThroughput, Part, Shape};
+use crate::connect::Access;
+use crate::fault::{Cause, cause};
+use crate::options::Role;
+use crate::shape::{Index, MaxThroughput, Part, Shape};
 
 /// A table, as the service describes it.
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use crate::{
     Access, BACKEND, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units,
 };
 
-pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Endpoint {
+pub(crate) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Endpoint {
     let (role, readers) = match side {
         Side::Source => (Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX)),
         Side::Sink => (Role::Sink, 1),

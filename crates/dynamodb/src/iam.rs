@@ -4,7 +4,7 @@ use driftless_aws::partition;
 use driftless_core::model::Layout;
 use serde_json::{Value, json};
 
-use super::options::{Options, Role};
+use crate::options::{Options, Role};
 
 /// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
 /// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty

@@ -12,12 +12,14 @@ use driftless_core::error::Result;
 use driftless_core::model::StreamId;
 use tokio::time::sleep;
 
-use super::body::Attributes;
-use super::connect::Access;
-use super::create;
-use super::fault::{Cause, cause};
-use super::ledger::{self, Lane, Own, SLOTS, Slots, Stream, s};
-use super::txn::incomplete;
+use crate::body::Attributes;
+use crate::connect::Access;
+use crate::create;
+use crate::fault::{Cause, cause};
+use crate::ledger::{
+    Lane, Own, SLOTS, Slots, Stream, s, {self},
+};
+use crate::txn::incomplete;
 
 /// LIMIT: how many times to retry reading a lane's records, if the read conflicts with a commit.
 const TRIES: u32 = 30;

@@ -9,8 +9,10 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Micros};
 
-use super::body::{self, Attributes, Simple};
-use super::number;
+use crate::body::{
+    Attributes, Simple, {self},
+};
+use crate::number;
 
 /// The attribute that holds the value.
 pub const VALUE: &str = "Value";

@@ -15,16 +15,11 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Table, shown};
 
-use super::body::Attributes;
-use super::number::canonical;
-use super::shape::{Part, Shape};
-
-/// The name of the partition key in Teleport's tables.
-pub const HASH: &str = "HashKey";
+use crate::body::Attributes;
+use crate::number::canonical;
+use crate::shape::{HASH, PATH, Part, Shape};
 /// The value of the partition key in all of Teleport's items. Every sort key begins with it, too.
 pub const TELEPORT: &str = "teleport";
-/// The name of the sort key in Teleport's tables.
-pub const PATH: &str = "FullPath";
 /// The exclusive upper bound of Teleport's sort keys.
 pub const PATH_END: &str = "teleporu";
 /// LIMIT: bytes of a sort key, set by DynamoDB.

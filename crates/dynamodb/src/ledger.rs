@@ -36,7 +36,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{Takeover, slot_of};
 use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamRecord};
 
-use super::body::Attributes;
+use crate::body::Attributes;
 
 /// The name of the checkpoint table's partition key.
 pub const STREAM: &str = "Stream";

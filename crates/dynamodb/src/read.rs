@@ -12,11 +12,18 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op};
 use tokio::time::sleep;
 
-use super::body::{self, Attributes};
-use super::connect::Access;
-use super::cut::{self, KeyQuery};
-use super::layout::{self, HASH, Keys, PATH, PATH_END, TELEPORT};
-use super::ledger::s;
+use crate::body::{
+    Attributes, {self},
+};
+use crate::connect::Access;
+use crate::cut::{
+    KeyQuery, {self},
+};
+use crate::layout::{
+    Keys, PATH_END, TELEPORT, {self},
+};
+use crate::ledger::s;
+use crate::shape::{HASH, PATH};
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;

@@ -10,9 +10,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
 use serde::{Deserialize, Serialize};
 
-use super::item::EXPIRES;
-use super::layout::{HASH, PATH};
-use super::options::Capacity;
+use crate::item::EXPIRES;
+use crate::options::Capacity;
+
+/// The name of the partition key in Teleport's tables.
+pub const HASH: &str = "HashKey";
+/// The name of the sort key in Teleport's tables.
+pub const PATH: &str = "FullPath";
 
 /// An attribute of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,15 +16,13 @@ use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, StreamId, Table};
 use driftless_core::sink::Limits;
 
-use super::connect::Access;
-use super::describe::describe;
-use super::ledger::Own;
-use super::shape::Shape;
-use super::writer::DynamoLane;
-use super::{claim, create, inspect};
-
-/// LIMIT: actions of a transaction, set by DynamoDB.
-pub(super) const ACTIONS: usize = 100;
+use crate::connect::Access;
+use crate::describe::describe;
+use crate::ledger::Own;
+use crate::shape::Shape;
+use crate::txn::ACTIONS;
+use crate::writer::DynamoLane;
+use crate::{claim, create, inspect};
 /// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;

@@ -6,9 +6,11 @@ use driftless_core::model::Checkpoint;
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 
-use super::connect::Access;
-use super::describe;
-use super::stream::{self, Shared, Streams};
+use crate::connect::Access;
+use crate::describe;
+use crate::stream::{
+    Shared, Streams, {self},
+};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {

@@ -17,13 +17,15 @@ use driftless_core::model::{Batch, Layout, Position, Steps, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store, between, bounds};
 
-use super::body::Attributes;
-use super::connect::Access;
-use super::layout::{self, Keys};
-use super::options::Role;
-use super::read::Reader;
-use super::shape::Shape;
-use super::{create, describe};
+use crate::body::Attributes;
+use crate::connect::Access;
+use crate::layout::{
+    Keys, {self},
+};
+use crate::options::Role;
+use crate::read::Reader;
+use crate::shape::{PATH, Shape};
+use crate::{create, describe};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
 const MAX_RANGES: usize = 1024;
@@ -116,7 +118,7 @@ impl DynamoStore {
             let (items, more) = self.reader.query(&from, &to, start_after.as_deref(), wanted).await?;
             let mut last = None;
             for item in &items {
-                let path = item.get(layout::PATH).and_then(|path| path.as_s().ok());
+                let path = item.get(PATH).and_then(|path| path.as_s().ok());
                 // A query includes its upper bound, but a range does not.
                 if path.is_some_and(|path| *path >= to) {
                     return Ok(Position::End);

@@ -10,10 +10,15 @@ use aws_sdk_dynamodb::types::{AttributeValue, Delete, Put, TransactWriteItem};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Changes, Layout, Micros, Op, Row, shown};
 
-use super::body::{self, Attributes};
-use super::fault::IndexMismatch;
-use super::item::View;
-use super::layout::{Keys, can_store};
+use crate::body::{
+    Attributes, {self},
+};
+use crate::fault::IndexMismatch;
+use crate::item::View;
+use crate::layout::{Keys, can_store};
+
+/// LIMIT: actions of a transaction, set by DynamoDB.
+pub(crate) const ACTIONS: usize = 100;
 
 /// LIMIT: bytes of an item, set by DynamoDB.
 pub const LARGEST: usize = 400 << 10;

@@ -5,9 +5,11 @@
 
 use driftless_core::error::Result;
 
-use super::body;
-use super::layout::{self, Keys};
-use super::txn::LARGEST;
+use crate::body;
+use crate::layout::{
+    Keys, {self},
+};
+use crate::txn::LARGEST;
 
 /// Returns the size in bytes of the DynamoDB item that stores a Teleport row; `None` if DynamoDB cannot store `key`.
 pub fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {

@@ -21,14 +21,17 @@ use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, Micros, PartitionId};
 
-use super::body::Attributes;
-use super::change::Change;
-use super::connect::{Access, is_transient};
-use super::fault::{Cause, IndexMismatch, cause, of_cause, of_reason};
-use super::layout::Keys;
-use super::ledger::{self, PositionWrites, n};
-use super::sink::ACTIONS;
-use super::txn::{self, Coalesced, incomplete};
+use crate::body::Attributes;
+use crate::change::Change;
+use crate::connect::{Access, is_transient};
+use crate::fault::{Cause, IndexMismatch, cause, of_cause, of_reason};
+use crate::layout::Keys;
+use crate::ledger::{
+    PositionWrites, n, {self},
+};
+use crate::txn::{
+    ACTIONS, Coalesced, incomplete, {self},
+};
 
 /// LIMIT: attempts to send a transaction, some ten seconds in all. That is far less than the ten minutes for which the
 /// service remembers the transaction's token.

@@ -14,7 +14,7 @@
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
 
-pub mod claimed_lanes;
+mod claimed_lanes;
 pub mod clock;
 pub mod diff;
 pub mod flow;
@@ -26,6 +26,6 @@ pub mod preflight;
 pub mod report;
 pub mod retry;
 mod session;
-pub mod standby;
+mod standby;
 pub mod status;
 mod supervisor;

@@ -6,13 +6,13 @@ use driftless_core::error::Result;
 use driftless_core::model::{Finding, Layout, Level};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
-use super::connect::{Cluster, Connection};
-use super::fault::{Cause, cause};
-use super::layout::Keys;
-use super::ledger;
-use super::limits::{MeasuredLimits, TxnSize};
-use super::options::{Options, Role};
-use super::read::Reader;
+use crate::connect::{Cluster, Connection};
+use crate::fault::{Cause, cause};
+use crate::layout::Keys;
+use crate::ledger;
+use crate::limits::{MeasuredLimits, TxnSize};
+use crate::options::{Options, Role};
+use crate::read::Reader;
 
 /// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
 const KEYS_PER_SECOND: u64 = 4_000;

@@ -8,7 +8,9 @@ use driftless_core::convert::{Bodies, Codec, Converter, Largest, LeftOut, Verdic
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Layout, Micros, Row};
 
-use crate::body::{self, Body};
+use crate::body::{
+    Body, {self},
+};
 use crate::limits::stored;
 
 /// Reads and writes Teleport's items as bodies of etcd rows. The field is the cluster's size limit for an item.

@@ -5,7 +5,7 @@
 
 use driftless_core::error::Result;
 
-use super::layout::after_all;
+use crate::layout::after_all;
 
 /// LIMIT: the most count requests for dividing one range. The server answers each from its in-memory index.
 const MAX_REQUESTS: usize = 2_000;

@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Micros;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{
+    StreamExt as _, TryStreamExt as _, {self},
+};
 use tokio::time::Instant;
 
-use super::connect::Cluster;
-use super::lease::{SECOND, wall};
-use super::lock;
+use crate::connect::Cluster;
+use crate::connect::lease::{SECOND, wall};
+use crate::lock;
 
 /// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
 /// five seconds, a dozen leases cover all heartbeats that Teleport writes in a minute.

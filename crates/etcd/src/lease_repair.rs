@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
 use etcd_client::{Compare, CompareOp, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp};
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{
+    StreamExt as _, TryStreamExt as _, {self},
+};
 
-use super::connect::Cluster;
-use super::grant::{Bucket, Grants};
-use super::lease::{left, wall};
+use crate::connect::Cluster;
+use crate::connect::lease::{left, wall};
+use crate::grant::{Bucket, Grants};
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
 const AT_ONCE: usize = 8;

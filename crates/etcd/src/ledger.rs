@@ -27,7 +27,7 @@ use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, S
 use etcd_client::proto::PbKeyValue;
 use serde::{Deserialize, Serialize};
 
-use super::layout::OURS;
+use crate::layout::OURS;
 
 /// LIMIT: how many keys (slots) store a lane's positions. With fewer slots, a commit would rewrite more unchanged
 /// positions. With more slots, a commit could need more operations: one for each changed slot. By default, etcd allows

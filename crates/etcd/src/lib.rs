@@ -2,14 +2,14 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `settings`, `options` | reads the configuration; the options of one side |
+//! | `endpoint::settings`, `options` | reads the configuration; the options of one side |
 //! | `layout` | converts keys and values between a cluster's layout and the common form; pure |
 //! | `body` | the body of a row: value, expiry time, revision; pure |
 //! | `position` | the partition's name, and positions as text; pure |
 //! | `version` | which watch defects a server's version has; pure |
 //! | `fault` | translates every error of the client library |
 //! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
-//! | `lease` | reads when leases expire, with a rate limit and a cache |
+//! | `connect::lease` | reads when leases expire, with a rate limit and a cache |
 //! | `read`, `store` | reads the current rows: pages, single keys, ranges |
 //! | `cut`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
 //! | `watch` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
@@ -17,7 +17,7 @@
 //! | `check` | checks a cluster before a pipeline uses it |
 //! | `ledger` | the stream records at a destination: keys, values; pure |
 //! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
-//! | `writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
+//! | `sink::writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
 //! | `grant`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
 //! | `limits` | measures how much one transaction at a destination can hold |
 //!
@@ -27,36 +27,34 @@
 
 pub mod body;
 pub mod check;
-pub mod connect;
+mod connect;
 mod convert;
 mod cut;
 mod endpoint;
-pub mod fault;
+mod fault;
 mod grant;
-pub mod layout;
-pub mod lease;
+mod layout;
 mod lease_repair;
 mod ledger;
-pub mod limits;
-pub mod options;
+mod limits;
+mod options;
 mod page_bounds;
-pub mod position;
+mod position;
 mod read;
-pub mod settings;
 pub mod sink;
 pub mod source;
-pub mod store;
+mod store;
 mod tls;
 mod txn;
-pub mod version;
-pub mod watch;
-mod writer;
+mod version;
+mod watch;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use connect::Cluster;
 use driftless_core::endpoint::Registration;
 use driftless_core::model::Backend;
+pub use endpoint::settings::EtcdSettings;
 pub use options::{Options, Role};
 pub use sink::EtcdSink;
 pub use source::EtcdSource;
@@ -69,7 +67,7 @@ pub const BACKEND: Backend = Backend("etcd");
 pub const REGISTRATION: Registration = Registration {
     backend: BACKEND,
     aliases: &[],
-    read: settings::read,
+    read: endpoint::settings::read,
     codec: |largest| Ok(Arc::new(convert::Etcd(largest.clone()))),
     raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
     events: None,

@@ -13,10 +13,12 @@ use driftless_core::model::Layout;
 use driftless_core::sink::Limits;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn};
 
-use super::connect::Cluster;
-use super::fault::{Cause, cause};
-use super::ledger::{self, SLOTS};
-use super::lock;
+use crate::connect::Cluster;
+use crate::fault::{Cause, cause};
+use crate::ledger::{
+    SLOTS, {self},
+};
+use crate::lock;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };

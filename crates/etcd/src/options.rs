@@ -6,6 +6,11 @@ use std::time::Duration;
 use driftless_core::model::Layout;
 use driftless_core::timing::Timing;
 
+/// LIMIT: the most watches that read ahead at once. Each may buffer a full HTTP/2 flow-control window of events.
+pub(crate) const AHEAD: usize = 3;
+/// The most watches that are open on one connection. The connection's flow-control window must have room for them all.
+pub(crate) const WATCHES: u32 = AHEAD as u32 + 2;
+
 /// Which side of a pipeline the cluster is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {

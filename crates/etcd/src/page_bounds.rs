@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::layout::after_all;
+use crate::layout::after_all;
 
 /// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
 /// as reading a full page.
@@ -16,11 +16,11 @@ const MAX_SCANS: usize = 64;
 
 /// Remembers which [`Branch`] each running scan reads next. A scan is identified by the first key of its next page.
 #[derive(Debug, Default)]
-pub(super) struct Branches(VecDeque<(Vec<u8>, Branch)>);
+pub(crate) struct Branches(VecDeque<(Vec<u8>, Branch)>);
 
 /// A branch: keys that begin with the same bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Branch {
+pub(crate) struct Branch {
     /// How many leading bytes all keys of the branch share.
     shared: usize,
     /// How many bytes to subtract from `shared` at the end of this branch, to get the larger branch around it.
@@ -28,27 +28,27 @@ pub(super) struct Branch {
 }
 
 /// A requested page, and the server's answer.
-pub(super) struct Answer<'a> {
+pub(crate) struct Answer<'a> {
     /// The end of the requested range, exclusive.
-    pub(super) until: Vec<u8>,
+    pub(crate) until: Vec<u8>,
     /// The first and the last key of the page, if it has any.
-    pub(super) keys: Option<(&'a [u8], &'a [u8])>,
+    pub(crate) keys: Option<(&'a [u8], &'a [u8])>,
     /// Whether the requested range has more keys after this page.
-    pub(super) more: bool,
+    pub(crate) more: bool,
     /// Number of keys in the requested range.
-    pub(super) count: i64,
+    pub(crate) count: i64,
 }
 
 impl Branches {
     /// Removes and returns the branch of the page that begins at `from`. If none is stored, returns the root branch.
-    pub(super) fn take(&mut self, from: &[u8]) -> Branch {
+    pub(crate) fn take(&mut self, from: &[u8]) -> Branch {
         let found = self.0.iter().position(|(begins, _)| begins == from);
         found.and_then(|at| self.0.remove(at)).map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
     /// Returns the key at which the scan's next page begins, and remembers the branch of that page. Returns `None` if
     /// the scan has reached `end`.
-    pub(super) fn next(&mut self, branch: Branch, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn next(&mut self, branch: Branch, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
         let (from, branch) = match answer.keys {
             Some((first, last)) if answer.more => {
                 let mut shared = branch.shared;
@@ -74,7 +74,7 @@ impl Branches {
 impl Branch {
     /// Returns the end (exclusive) of the range to request for a page that begins at the key `from`. That is the end of
     /// this branch, or `end` if that comes first. `end`: the end of the whole scan; a single zero byte means unbounded.
-    pub(super) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
+    pub(crate) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
         let branch = after_all(from.get(..self.shared).unwrap_or(from));
         let within = branch != b"\0" && (end == b"\0" || branch.as_slice() < end);
         if within { branch } else { end.to_vec() }

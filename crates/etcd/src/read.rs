@@ -13,12 +13,14 @@ use driftless_core::telemetry;
 use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
 use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
 
-use super::connect::{Cluster, MAX_ANSWER, Reply};
-use super::fault::{Cause, cause};
-use super::layout::Keys;
-use super::lease::{self, LeaseEnd, Leases};
-use super::page_bounds::{Answer, Branches};
-use super::{body, lock};
+use crate::connect::lease::{
+    LeaseEnd, Leases, {self},
+};
+use crate::connect::{Cluster, MAX_ANSWER, Reply};
+use crate::fault::{Cause, cause};
+use crate::layout::Keys;
+use crate::page_bounds::{Answer, Branches};
+use crate::{body, lock};
 
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
@@ -30,10 +32,10 @@ const MAX_OPS: usize = 128;
 
 /// Reads rows of one prefix.
 #[derive(Clone)]
-pub(super) struct Reader {
-    pub(super) cluster: Cluster,
-    pub(super) keys: Arc<Keys>,
-    pub(super) leases: Leases,
+pub(crate) struct Reader {
+    pub(crate) cluster: Cluster,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) leases: Leases,
     /// The revision to read at; `None`: the newest.
     at: Option<i64>,
     guess: Arc<Mutex<Estimates>>,
@@ -60,7 +62,7 @@ impl Cluster {
 }
 
 impl Reader {
-    pub(super) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
         let options = cluster.options();
         Self {
             cluster: cluster.clone(),
@@ -74,7 +76,7 @@ impl Reader {
     }
 
     /// Returns a copy of this reader that reads at `revision`, or at the newest revision for `None`.
-    pub(super) fn at(&self, revision: Option<i64>) -> Self {
+    pub(crate) fn at(&self, revision: Option<i64>) -> Self {
         Self { at: revision, ..self.clone() }
     }
 
@@ -83,7 +85,7 @@ impl Reader {
     }
 
     /// Asks for the cluster's identity and its newest revision.
-    pub(super) async fn newest(&self) -> Result<(u64, i64)> {
+    pub(crate) async fn newest(&self) -> Result<(u64, i64)> {
         const ATTEMPT: &str = "read the newest revision";
         let (key, options) = (self.keys.first(b""), GetOptions::new().with_count_only());
         let answer = self.cluster.ask(ATTEMPT, |live| live.get(key.clone(), options.clone())).await?;
@@ -93,13 +95,13 @@ impl Reader {
     }
 
     /// Tries to read at `revision`. If the revision is compacted or in the future, the inner result has etcd's error.
-    pub(super) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
+    pub(crate) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
         let options = GetOptions::new().with_count_only().with_revision(revision);
         Ok(self.get_once(attempt, &self.keys.first(b""), &options).await?.map(drop))
     }
 
     /// Returns the number of stored keys from `from` to `end` (exclusive), and the first of them.
-    pub(super) async fn count(&self, from: Vec<u8>, end: Vec<u8>) -> Result<(u64, Option<Vec<u8>>)> {
+    pub(crate) async fn count(&self, from: Vec<u8>, end: Vec<u8>) -> Result<(u64, Option<Vec<u8>>)> {
         let options = self.options().with_keys_only().with_limit(1).with_range(end);
         let mut answer =
             self.get_once("count keys", &from, &options).await?.map_err(|e| self.failed("count keys", &e))?;
@@ -109,7 +111,7 @@ impl Reader {
 
     /// Reads a page of rows, which begins at the stored key `from` and has up to about `bytes` bytes. It may be empty.
     /// Also returns the key at which the next page begins, unless this is the last page before `end`.
-    pub(super) async fn page(
+    pub(crate) async fn page(
         &self,
         from: &[u8],
         end: &[u8],
@@ -138,7 +140,7 @@ impl Reader {
     }
 
     /// Reads the rows of these stored keys, in any order. Leaves out keys that do not exist.
-    pub(super) async fn rows(&self, stored: &[Vec<u8>]) -> Result<Vec<PbKeyValue>> {
+    pub(crate) async fn rows(&self, stored: &[Vec<u8>]) -> Result<Vec<PbKeyValue>> {
         const ATTEMPT: &str = "read keys";
         let mut found = Vec::new();
         let mut left = stored;
@@ -164,7 +166,7 @@ impl Reader {
     }
 
     /// Appends rows to a batch, in their order, as puts.
-    pub(super) async fn push(&self, mut rows: Vec<PbKeyValue>, batch: &mut Batch, table: u16) -> Result<()> {
+    pub(crate) async fn push(&self, mut rows: Vec<PbKeyValue>, batch: &mut Batch, table: u16) -> Result<()> {
         // Rows of another layout are dropped first, because they need no expiry.
         rows.retain(|row| self.keys.key(&row.key).is_some());
         let mut ends = self.leases.ends(&leases_of(rows.iter())).await?;
@@ -193,7 +195,7 @@ impl Reader {
     }
 
     /// Appends the body of a row to `out`. Returns false if the row's value cannot be read.
-    pub(super) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, out: &mut Vec<u8>) -> Result<bool> {
+    pub(crate) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, out: &mut Vec<u8>) -> Result<bool> {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
             Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
@@ -204,7 +206,7 @@ impl Reader {
     }
 
     /// Reports how many rows had a value that could not be read.
-    pub(super) fn report_unreadable(&self, unreadable: u64) {
+    pub(crate) fn report_unreadable(&self, unreadable: u64) {
         if unreadable > 0 {
             let first = self.guess(|guess| !std::mem::replace(&mut guess.reported, true));
             telemetry::unreadable(&self.cluster.options().stream, unreadable, first);
@@ -212,7 +214,7 @@ impl Reader {
     }
 
     /// Returns how many rows to read at once, to get about `bytes` bytes.
-    pub(super) fn at_once(&self, bytes: usize) -> usize {
+    pub(crate) fn at_once(&self, bytes: usize) -> usize {
         self.guess(|guess| (bytes / guess.row).clamp(1, guess.ops))
     }
 
@@ -251,7 +253,7 @@ fn leases_of<'a>(rows: impl Iterator<Item = &'a PbKeyValue>) -> BTreeSet<i64> {
 }
 
 /// Returns the rows that each read of a transaction has found.
-pub(super) fn ranges(answer: TxnResponse) -> Vec<Vec<PbKeyValue>> {
+pub(crate) fn ranges(answer: TxnResponse) -> Vec<Vec<PbKeyValue>> {
     let range = |part: PbTxnOpResponse| match part {
         PbTxnOpResponse::ResponseRange(PbRangeResponse { kvs, .. }) => Some(kvs),
         _ => None,

@@ -6,10 +6,12 @@ use driftless_core::model::Checkpoint;
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 
-use super::connect::Cluster;
-use super::position;
-use super::read::Reader;
-use super::watch::{self, Shared};
+use crate::connect::Cluster;
+use crate::position;
+use crate::read::Reader;
+use crate::watch::{
+    Shared, {self},
+};
 
 /// The control side of a source: one prefix of a cluster.
 pub struct EtcdSource {

@@ -13,10 +13,10 @@ use driftless_core::model::{Batch, Layout, Position, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store, between, bounds};
 
-use super::connect::Cluster;
-use super::cut::cuts;
-use super::options::Role;
-use super::read::Reader;
+use crate::connect::Cluster;
+use crate::cut::cuts;
+use crate::options::Role;
+use crate::read::Reader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;

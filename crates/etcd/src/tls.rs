@@ -12,8 +12,7 @@ use driftless_core::tls::{Check, Verifier, certificates};
 use rustls::crypto::aws_lc_rs;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
-use super::options::Options;
-use super::watch::WATCHES;
+use crate::options::{Options, WATCHES};
 
 /// LIMIT: the time between two keep-alives. etcd refuses them if they come more often than every five seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);

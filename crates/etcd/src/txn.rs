@@ -10,9 +10,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Changes, Layout, Micros, Op, Row};
 use etcd_client::{DeleteOptions, PutOptions, TxnOp};
 
-use super::body::Body;
-use super::grant::{Bucket, bucket};
-use super::layout::{Keys, OURS};
+use crate::body::Body;
+use crate::grant::{Bucket, bucket};
+use crate::layout::{Keys, OURS};
 
 /// What a commit does with one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

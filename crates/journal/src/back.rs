@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result, is_full};
 
-use super::files::{Disk, DiskFile};
-use super::format::segment_name;
-use super::front::Group;
-use super::mark::{Mark, MarkFile};
+use crate::files::{Disk, DiskFile};
+use crate::format::segment_name;
+use crate::front::Group;
+use crate::mark::{Mark, MarkFile};
 
 /// Why a write to the disk failed.
 enum WriteFailure {
@@ -38,27 +38,27 @@ struct Active {
 }
 
 /// The disk side of a writer.
-pub(super) struct Back {
-    pub(super) disk: Arc<dyn Disk>,
+pub(crate) struct Back {
+    pub(crate) disk: Arc<dyn Disk>,
     active: Option<Active>,
     /// The group that is being written.
-    pub(super) group: Option<Group>,
+    pub(crate) group: Option<Group>,
     /// How many bytes of the group are durable.
     done: usize,
     /// How many of the group's segment files were already created.
     begun: usize,
     /// Empty buffers for the next group.
-    pub(super) spare: Group,
+    pub(crate) spare: Group,
     /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
     mark: MarkFile,
     /// Whether the disk has failed, so that this writer can write nothing more.
-    pub(super) dead: bool,
+    pub(crate) dead: bool,
 }
 
 impl Back {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
-    pub(super) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
         let (spare, mark) = (Group::default(), MarkFile::default());
         Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, mark, dead: false }
     }
@@ -68,7 +68,7 @@ impl Back {
     /// # Errors
     /// Transient, when the disk is full: nothing is lost, call again. Config, when the disk failed: this writer can
     /// write nothing more.
-    pub(super) fn write(&mut self) -> Result<Option<u64>> {
+    pub(crate) fn write(&mut self) -> Result<Option<u64>> {
         if self.dead {
             return Err(Error::config(
                 "cannot write to the journal: its disk failed earlier; check the disk, then restart driftless",
@@ -104,7 +104,7 @@ impl Back {
     }
 
     /// Makes the mark file durable. This is the last step of a writer.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.mark.sync(&*self.disk);
     }
 

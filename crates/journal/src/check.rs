@@ -10,10 +10,10 @@ use driftless_core::error::Fault;
 use driftless_core::model::{Finding, Level, Micros};
 use rustix::fs::{Access, access};
 
-use super::crypt::Keys;
-use super::files::{Disk, Folder, free};
-use super::seek::{reached, snapshots};
-use super::segment::segments;
+use crate::crypt::Keys;
+use crate::files::{Disk, Folder, free};
+use crate::seek::{reached, snapshots};
+use crate::segment::segments;
 
 /// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.
 const NEARLY_FULL: u64 = 10;

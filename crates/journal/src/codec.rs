@@ -43,7 +43,7 @@ const CONFIG: Configuration<LittleEndian, Fixint, NoLimit> = bincode::config::le
 const ORDINAL_MAX: u64 = 1 << 62;
 
 /// The values of a record's first byte, which says what kind of record it is.
-pub(super) mod kind {
+pub(crate) mod kind {
     pub(in super::super) const RUN: u8 = 0;
     pub(in super::super) const PAGE: u8 = 1;
     pub(in super::super) const STATE: u8 = 2;
@@ -56,51 +56,51 @@ pub(super) mod kind {
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct RunHead<'a> {
-    pub(super) partition: &'a str,
-    pub(super) steps: u8,
-    pub(super) base: StoredPosition<'a>,
-    pub(super) tables: u32,
-    pub(super) marks: u32,
-    pub(super) rows: u32,
+pub(crate) struct RunHead<'a> {
+    pub(crate) partition: &'a str,
+    pub(crate) steps: u8,
+    pub(crate) base: StoredPosition<'a>,
+    pub(crate) tables: u32,
+    pub(crate) marks: u32,
+    pub(crate) rows: u32,
 }
 
 /// The definition of a table, which comes before the segment's first use of that table.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct Definition<'a> {
-    pub(super) number: u32,
-    pub(super) name: &'a str,
-    pub(super) shape: &'a [u8],
+pub(crate) struct Definition<'a> {
+    pub(crate) number: u32,
+    pub(crate) name: &'a str,
+    pub(crate) shape: &'a [u8],
 }
 
 /// A mark of a batch: a position from which the source can resume, and the number of changes before it.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct StoredMark<'a> {
-    pub(super) changes: u32,
-    pub(super) upto: StoredPosition<'a>,
+pub(crate) struct StoredMark<'a> {
+    pub(crate) changes: u32,
+    pub(crate) upto: StoredPosition<'a>,
 }
 
 /// A change in a run, or a row in a page.
 #[derive(Encode, BorrowDecode)]
-pub(super) struct StoredRow<'a> {
-    pub(super) op: u8,
-    pub(super) fresh: bool,
-    pub(super) table: u32,
-    pub(super) at: Micros,
-    pub(super) key: &'a [u8],
-    pub(super) body: &'a [u8],
-    pub(super) extra: Option<&'a [u8]>,
+pub(crate) struct StoredRow<'a> {
+    pub(crate) op: u8,
+    pub(crate) fresh: bool,
+    pub(crate) table: u32,
+    pub(crate) at: Micros,
+    pub(crate) key: &'a [u8],
+    pub(crate) body: &'a [u8],
+    pub(crate) extra: Option<&'a [u8]>,
 }
 
 #[derive(Encode, BorrowDecode)]
-pub(super) struct StoredPosition<'a> {
+pub(crate) struct StoredPosition<'a> {
     form: u8,
     at: &'a [u8],
     ordinal: u64,
 }
 
 impl<'a> StoredPosition<'a> {
-    pub(super) fn of(position: &'a Position) -> Self {
+    pub(crate) fn of(position: &'a Position) -> Self {
         match position {
             Position::Start => Self { form: 0, at: &[], ordinal: 0 },
             Position::At { at, ordinal } => Self { form: 1, at, ordinal: *ordinal },
@@ -108,7 +108,7 @@ impl<'a> StoredPosition<'a> {
         }
     }
 
-    pub(super) fn position(&self) -> Result<Position> {
+    pub(crate) fn position(&self) -> Result<Position> {
         match (self.form, self.ordinal) {
             (0, 0) if self.at.is_empty() => Ok(Position::Start),
             (1, 0..ORDINAL_MAX) => Ok(Position::At { at: self.at.into(), ordinal: self.ordinal }),
@@ -135,12 +135,12 @@ pub struct Snapshot {
 }
 
 /// Writes the encoded `value` to `out`, which must have room for it.
-pub(super) fn put(out: &mut impl std::io::Write, value: impl Encode) {
+pub(crate) fn put(out: &mut impl std::io::Write, value: impl Encode) {
     bincode::encode_into_std_write(value, out, CONFIG).expect("the buffer must have room for the encoded value");
 }
 
 /// Decodes the value at the beginning of `bytes`, and moves `bytes` past it.
-pub(super) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<T> {
+pub(crate) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<T> {
     // Drop the library's own error: it could quote the data.
     let (value, used) = bincode::borrow_decode_from_slice(bytes, CONFIG)
         .map_err(|_| Error::corrupt("a record is incomplete or invalid"))?;
@@ -148,7 +148,7 @@ pub(super) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<
     Ok(value)
 }
 
-pub(super) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {
+pub(crate) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {
     put(out, positions.len() as u32);
     for (partition, position) in positions.iter() {
         put(out, (partition.as_str(), StoredPosition::of(position)));
@@ -156,7 +156,7 @@ pub(super) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {
 }
 
 /// Decodes the list of partitions and positions at the beginning of `bytes`, and moves `bytes` past it.
-pub(super) fn take_checkpoint(bytes: &mut &[u8]) -> Result<Checkpoint> {
+pub(crate) fn take_checkpoint(bytes: &mut &[u8]) -> Result<Checkpoint> {
     let count: u32 = take(bytes)?;
     let mut positions = Checkpoint::default();
     for _ in 0..count {

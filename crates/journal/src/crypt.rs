@@ -80,7 +80,7 @@ impl Key {
     }
 
     /// Returns the key of the segment whose head has these bytes.
-    pub(super) fn of_segment(&self, head: &[u8]) -> SegmentKey {
+    pub(crate) fn of_segment(&self, head: &[u8]) -> SegmentKey {
         let hash = digest(&SHA256, head);
         let info = [b"segment", hash.as_ref()];
         let okm = self.extracted.expand(&info, &AES_256_GCM).expect("HKDF must be able to give 32 bytes");
@@ -136,7 +136,7 @@ impl Keys {
     ///
     /// # Errors
     /// Config, when the caller did not give that key.
-    pub(super) fn find(&self, id: u64) -> Result<&Key> {
+    pub(crate) fn find(&self, id: u64) -> Result<&Key> {
         let current = self.current.as_ref().filter(|key| key.id == id);
         current.or_else(|| self.old.get(&id)).ok_or_else(|| {
             Error::config(format!(
@@ -147,7 +147,7 @@ impl Keys {
     }
 }
 
-pub(super) struct SegmentKey(LessSafeKey);
+pub(crate) struct SegmentKey(LessSafeKey);
 
 impl SegmentKey {
     fn nonce(sequence: u64) -> Nonce {
@@ -158,7 +158,7 @@ impl SegmentKey {
 
     /// Encrypts the `payload` of the frame `sequence` in place, and returns its tag. Authenticates the frame's `head`
     /// too.
-    pub(super) fn seal(&self, sequence: u64, head: &[u8], payload: &mut [u8]) -> [u8; TAG] {
+    pub(crate) fn seal(&self, sequence: u64, head: &[u8], payload: &mut [u8]) -> [u8; TAG] {
         let sealed = self.0.seal_in_place_separate_tag(Self::nonce(sequence), Aad::from(head), payload);
         let tag = sealed.expect("a frame must be smaller than the limit of AES-GCM");
         tag.as_ref().try_into().expect("a tag of AES-GCM must have 16 bytes")
@@ -166,7 +166,7 @@ impl SegmentKey {
 
     /// Decrypts the `payload` of the frame `sequence` in place. Returns `None` if the payload, the frame's head or the
     /// segment's head was changed.
-    pub(super) fn open<'a>(&self, sequence: u64, head: &[u8], payload: &'a mut [u8]) -> Option<&'a mut [u8]> {
+    pub(crate) fn open<'a>(&self, sequence: u64, head: &[u8], payload: &'a mut [u8]) -> Option<&'a mut [u8]> {
         self.0.open_in_place(Self::nonce(sequence), Aad::from(head), payload).ok()
     }
 }

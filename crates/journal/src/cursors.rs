@@ -19,8 +19,8 @@ use driftless_core::error::{Error, Result, is_full};
 use driftless_core::model::Micros;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::codec::{put, take};
-use super::files::{Disk, failed, replace};
+use crate::codec::{put, take};
+use crate::files::{Disk, failed, replace};
 
 const MAGIC: &[u8; 8] = b"driftrdr";
 const VERSION: u16 = 1;

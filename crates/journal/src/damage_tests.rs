@@ -6,12 +6,12 @@ use std::sync::Arc;
 use driftless_core::error::Fault;
 use proptest::prelude::*;
 
-use super::faulty::Faulty;
-use super::format::segment_name;
-use super::mark::{Mark, MarkFile};
-use super::segment::segments;
-use super::tests::*;
-use super::*;
+use crate::faulty::Faulty;
+use crate::format::segment_name;
+use crate::mark::{Mark, MarkFile};
+use crate::segment::segments;
+use crate::tests::*;
+use crate::*;
 
 #[test]
 fn cut_in_durable_data_is_damage_while_the_mark_exists() {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::files::{Disk, DiskFile};
+use crate::files::{Disk, DiskFile};
 
 /// What a file holds now, and what a power loss leaves of it.
 #[derive(Clone, Default)]
@@ -57,7 +57,7 @@ impl State {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Faulty(Arc<(Mutex<State>, Condvar)>);
+pub(crate) struct Faulty(Arc<(Mutex<State>, Condvar)>);
 
 struct Open {
     disk: Faulty,
@@ -71,68 +71,68 @@ impl Faulty {
     }
 
     /// Whether this is the only handle of the disk, so that no other thread can write there.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 
     /// Sets how many more bytes fit; `None` for any number.
-    pub(super) fn room(&self, room: Option<usize>) {
+    pub(crate) fn room(&self, room: Option<usize>) {
         self.state().room = room;
     }
 
     /// Sets whether each fsync fails.
-    pub(super) fn fail(&self, failing: bool) {
+    pub(crate) fn fail(&self, failing: bool) {
         self.state().failing = failing.then_some(0);
     }
 
     /// Lets `count` more fsyncs succeed; later ones fail.
-    pub(super) fn fail_after(&self, count: usize) {
+    pub(crate) fn fail_after(&self, count: usize) {
         self.state().failing = Some(count);
     }
 
     /// Sets whether each write fails, although there is room.
-    pub(super) fn break_writes(&self, broken: bool) {
+    pub(crate) fn break_writes(&self, broken: bool) {
         self.state().broken_writes = broken;
     }
 
     /// Sets whether each fsync blocks.
-    pub(super) fn hold(&self, held: bool) {
+    pub(crate) fn hold(&self, held: bool) {
         self.state().held = held;
         self.0.1.notify_all();
     }
 
     /// Removes the file `name` just after the next listing of names.
-    pub(super) fn vanish(&self, name: String) {
+    pub(crate) fn vanish(&self, name: String) {
         self.state().vanishing = Some(name);
     }
 
     /// Sets how long each read takes.
-    pub(super) fn slow(&self, each: Duration) {
+    pub(crate) fn slow(&self, each: Duration) {
         self.state().slow = each;
     }
 
     /// Waits until an fsync is blocked.
-    pub(super) fn wait_for_sync(&self) {
+    pub(crate) fn wait_for_sync(&self) {
         let state = self.state();
         drop(self.0.1.wait_while(state, |state| state.waiting == 0).expect("no thread may panic under this lock"));
     }
 
-    pub(super) fn syncs(&self) -> usize {
+    pub(crate) fn syncs(&self) -> usize {
         self.state().syncs
     }
 
     /// Returns the operations since the last call.
-    pub(super) fn log(&self) -> Vec<String> {
+    pub(crate) fn log(&self) -> Vec<String> {
         std::mem::take(&mut self.state().log)
     }
 
-    pub(super) fn bytes(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn bytes(&self, name: &str) -> Vec<u8> {
         let state = self.state();
         state.files[state.names[name]].now.clone()
     }
 
     /// Replaces the bytes of a file.
-    pub(super) fn put(&self, name: &str, bytes: Vec<u8>) {
+    pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) {
         let mut state = self.state();
         state.files.push(Content::new(bytes));
         let file = state.files.len() - 1;
@@ -141,7 +141,7 @@ impl Faulty {
     }
 
     /// Returns a new disk with a copy of all files.
-    pub(super) fn copy(&self) -> Self {
+    pub(crate) fn copy(&self) -> Self {
         let copy = Self::default();
         let names: Vec<String> = self.state().names.keys().cloned().collect();
         for name in names {
@@ -152,7 +152,7 @@ impl Faulty {
 
     /// Simulates a power loss. Each unsynced creation, renaming or removal of a file may be undone. A file keeps all of
     /// its unsynced data, none of it, or some pieces of 16 bytes. `dice` makes these random choices.
-    pub(super) fn power_loss(&self, mut dice: impl FnMut(usize) -> usize) {
+    pub(crate) fn power_loss(&self, mut dice: impl FnMut(usize) -> usize) {
         let mut state = self.state();
         let state = &mut *state;
         let all: Vec<String> = state.names.keys().chain(state.durable_names.keys()).cloned().collect();

@@ -126,19 +126,19 @@ fn make(path: &Path) -> io::Result<()> {
 }
 
 /// Returns how many more bytes a user without privileges may write at `path`, or `None` if that is unknown.
-pub(super) fn free(path: &Path) -> Option<u64> {
+pub(crate) fn free(path: &Path) -> Option<u64> {
     let disk = statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Converts the I/O error of `attempt`. A full disk is a transient error; any other failure is a Config error.
-pub(super) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
+pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
     let fault = if is_full(error.kind()) { Fault::Transient } else { Fault::Config };
     Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 
 /// Replaces the contents of the small file `name` atomically and durably.
-pub(super) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unnamed = format!("{name}.new");
     let mut file = disk.create(&unnamed)?;
     file.write(0, bytes)?;

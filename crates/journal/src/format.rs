@@ -41,7 +41,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Micros;
 
-use super::codec::{put, take};
+use crate::codec::{put, take};
 
 /// The version of the format that this program writes, and the only one that it can read.
 pub const VERSION: u16 = 1;

@@ -6,8 +6,8 @@
 use driftless_core::error::{Error, Result};
 use zstd::bulk::{Compressor, Decompressor};
 
-use super::crypt::{Keys, SegmentKey, TAG};
-use super::format::{FRAME, FrameHead, RECORDS_MAX, Salt, SegmentHead, salted};
+use crate::crypt::{Keys, SegmentKey, TAG};
+use crate::format::{FRAME, FrameHead, RECORDS_MAX, Salt, SegmentHead, salted};
 
 /// LIMIT: the smallest frame to pack, in bytes of records. Below that, compression costs more than it saves.
 const PACK_MIN: usize = 256;
@@ -17,7 +17,7 @@ const LEVEL: i32 = 1;
 const PAUSE: u32 = 8;
 
 /// Turns records into the frames of one segment.
-pub(super) struct Sealer {
+pub(crate) struct Sealer {
     salt: Salt,
     key: Option<SegmentKey>,
     packer: Compressor<'static>,
@@ -29,7 +29,7 @@ impl Sealer {
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(super) fn new(head: &SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
+    pub(crate) fn new(head: &SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
         let key = head.key.map(|id| keys.find(id)).transpose()?.map(|key| key.of_segment(bytes));
         let packer = Compressor::new(LEVEL).map_err(|e| failed("pack", e))?;
         Ok(Self { salt: head.salt, key, packer, pause: 0 })
@@ -37,7 +37,7 @@ impl Sealer {
 
     /// Appends a frame with `records` to `out`. Packs the records if `pack` is set and that saves enough space. The
     /// caller has set the sequence, `settled` and the times in `head`.
-    pub(super) fn seal(&mut self, records: &[u8], mut head: FrameHead, pack: bool, out: &mut Vec<u8>) {
+    pub(crate) fn seal(&mut self, records: &[u8], mut head: FrameHead, pack: bool, out: &mut Vec<u8>) {
         assert!(records.len() <= RECORDS_MAX, "the records of a frame must not be larger than `RECORDS_MAX`");
         let begin = out.len();
         let payload = begin + FRAME;
@@ -73,7 +73,7 @@ impl Sealer {
 }
 
 /// Turns the frames of one segment back into records: checks, decrypts and unpacks them.
-pub(super) struct Opener {
+pub(crate) struct Opener {
     head: SegmentHead,
     key: Option<SegmentKey>,
     unpacker: Decompressor<'static>,
@@ -84,19 +84,19 @@ impl Opener {
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(super) fn new(head: SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
+    pub(crate) fn new(head: SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
         let key = head.key.map(|id| keys.find(id)).transpose()?.map(|key| key.of_segment(bytes));
         let unpacker = Decompressor::new().map_err(|e| failed("unpack", e))?;
         Ok(Self { head, key, unpacker })
     }
 
-    pub(super) fn head(&self) -> &SegmentHead {
+    pub(crate) fn head(&self) -> &SegmentHead {
         &self.head
     }
 
     /// Replaces the contents of `out` with the records of the frame that has this `head` and `payload`. Returns false
     /// if the payload is not what was written. Decrypts in place, so `payload` is useless afterwards.
-    pub(super) fn open(&mut self, head: &FrameHead, payload: &mut [u8], out: &mut Vec<u8>) -> bool {
+    pub(crate) fn open(&mut self, head: &FrameHead, payload: &mut [u8], out: &mut Vec<u8>) -> bool {
         out.clear();
         if payload.len() != head.length as usize || salted(&self.head.salt, payload) != head.sum {
             return false;

@@ -6,29 +6,31 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Micros, Position};
 
-use super::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
-use super::frame::Sealer;
-use super::pieces::Piece;
-use super::records::{self, JournalState, Note, Span, TABLES_MAX, Tables};
-use super::writer::{Options, Pack};
+use crate::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
+use crate::frame::Sealer;
+use crate::options::{Options, Pack};
+use crate::pieces::Piece;
+use crate::records::{
+    JournalState, Note, Span, TABLES_MAX, Tables, {self},
+};
 
 /// The point in a group of frames at which a new segment begins.
-pub(super) struct SegmentStart {
+pub(crate) struct SegmentStart {
     /// The offset of the segment's first frame in the group's bytes.
-    pub(super) at: usize,
+    pub(crate) at: usize,
     /// The sequence of the segment's first frame, which is also in its file name.
-    pub(super) first: u64,
-    pub(super) head: Vec<u8>,
+    pub(crate) first: u64,
+    pub(crate) head: Vec<u8>,
 }
 
 /// Frames that are written to the disk together.
 #[derive(Default)]
-pub(super) struct Group {
-    pub(super) bytes: Vec<u8>,
+pub(crate) struct Group {
+    pub(crate) bytes: Vec<u8>,
     /// The segments that begin within the group, in order.
-    pub(super) begins: Vec<SegmentStart>,
+    pub(crate) begins: Vec<SegmentStart>,
     /// The sequence of the group's last frame.
-    pub(super) last: u64,
+    pub(crate) last: u64,
 }
 
 /// The segment to which new frames belong.
@@ -41,28 +43,28 @@ struct OpenSegment {
 }
 
 /// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
-pub(super) struct Front {
-    pub(super) options: Options,
+pub(crate) struct Front {
+    pub(crate) options: Options,
     open: Option<OpenSegment>,
     /// The salt of the segment that was begun last.
     salt: Salt,
     /// The records of the frame that is being filled.
-    pub(super) records: Vec<u8>,
+    pub(crate) records: Vec<u8>,
     span: Span,
-    pub(super) waiting: Group,
+    pub(crate) waiting: Group,
     /// How many bytes are being written to the disk.
-    pub(super) under_way: usize,
+    pub(crate) under_way: usize,
     /// Whether the disk is faster than compression.
-    pub(super) quick: bool,
+    pub(crate) quick: bool,
     /// The sequence of the frame that is being filled.
     next: u64,
     durable: u64,
-    pub(super) state: JournalState,
+    pub(crate) state: JournalState,
     dead: Option<&'static str>,
 }
 
 impl Front {
-    pub(super) fn new(options: Options, last: u64, salt: Salt, mut state: JournalState) -> Self {
+    pub(crate) fn new(options: Options, last: u64, salt: Salt, mut state: JournalState) -> Self {
         // Give up an unfinished snapshot: only the writer that began it could finish it.
         state.give_up();
         Self {
@@ -82,31 +84,31 @@ impl Front {
     }
 
     /// Returns the sequence of the last frame that holds a record.
-    pub(super) fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         if self.records.is_empty() { self.next - 1 } else { self.next }
     }
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
     #[cfg(test)]
-    pub(super) fn use_keys(&mut self, keys: super::crypt::Keys) -> Result<()> {
+    pub(crate) fn use_keys(&mut self, keys: super::crypt::Keys) -> Result<()> {
         self.roll()?;
         self.options.keys = keys;
         Ok(())
     }
 
     /// Makes every later call that would write fail, with the reason `why`.
-    pub(super) fn die(&mut self, why: &'static str) {
+    pub(crate) fn die(&mut self, why: &'static str) {
         self.dead = Some(why);
     }
 
     /// Fails if an earlier error has stopped this writer: see [`Front::die`].
-    pub(super) fn require_alive(&self) -> Result<()> {
+    pub(crate) fn require_alive(&self) -> Result<()> {
         self.dead.map_or(Ok(()), |why| Err(Error::config(format!("cannot write to the journal: {why}"))))
     }
 
     /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
     /// sequence of the last frame that holds any of the records.
-    pub(super) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
+    pub(crate) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
         self.require_room()?;
         fits(batch)?;
         let reached = &self.state.reached;
@@ -122,7 +124,7 @@ impl Front {
     }
 
     /// Turns `batch` into a page of `snapshot`. Returns the sequence of the last frame that holds a part of that page.
-    pub(super) fn page(&mut self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+    pub(crate) fn page(&mut self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
         self.require_room()?;
         fits(batch)?;
         self.require_open_snapshot(snapshot)?;
@@ -130,7 +132,7 @@ impl Front {
     }
 
     /// Fails if `snapshot` is not the one that is being written.
-    pub(super) fn require_open_snapshot(&self, snapshot: u64) -> Result<()> {
+    pub(crate) fn require_open_snapshot(&self, snapshot: u64) -> Result<()> {
         if self.state.open_snapshot() == Some(snapshot) {
             return Ok(());
         }
@@ -142,7 +144,7 @@ impl Front {
     }
 
     /// Gives up the snapshot that is being written. Returns whether there was one.
-    pub(super) fn give_up(&mut self) -> bool {
+    pub(crate) fn give_up(&mut self) -> bool {
         let open = self.state.open_snapshot().is_some();
         self.state.give_up();
         open
@@ -150,7 +152,7 @@ impl Front {
 
     /// Turns `note` into a record, and returns the sequence of its frame. A `Began` note starts a new frame, because
     /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
-    pub(super) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
+    pub(crate) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
         self.require_room()?;
         if matches!(note, Note::Began { .. }) {
             self.seal();
@@ -168,7 +170,7 @@ impl Front {
 
     /// Takes all waiting frames for the caller to write to the disk. Returns `None` if no frame waits. Reuses the empty
     /// buffers of `spare` to collect the next frames.
-    pub(super) fn take(&mut self, spare: &mut Group) -> Option<Group> {
+    pub(crate) fn take(&mut self, spare: &mut Group) -> Option<Group> {
         self.seal();
         if self.waiting.bytes.is_empty() {
             return None;
@@ -179,7 +181,7 @@ impl Front {
     }
 
     /// Notes that the group from [`Front::take`] is durable. `last` is the sequence of its last frame.
-    pub(super) fn done(&mut self, last: u64) {
+    pub(crate) fn done(&mut self, last: u64) {
         self.under_way = 0;
         self.durable = last;
     }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
 
-use super::faulty::Faulty;
-use super::format::{FRAME, segment_name};
-use super::segment::segments;
-use super::tests::{LINEAGE, disk, keys, verify};
-use super::*;
+use crate::faulty::Faulty;
+use crate::format::{FRAME, segment_name};
+use crate::segment::segments;
+use crate::tests::{LINEAGE, disk, keys, verify};
+use crate::*;
 
 /// A random number generator that repeats its numbers for the same seed (SplitMix64).
 struct Dice(u64);

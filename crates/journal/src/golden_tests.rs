@@ -3,10 +3,10 @@
 
 use driftless_core::model::Checkpoint;
 
-use super::faulty::Faulty;
-use super::roundtrip_tests::{pages, tail};
-use super::tests::*;
-use super::*;
+use crate::faulty::Faulty;
+use crate::roundtrip_tests::{pages, tail};
+use crate::tests::*;
+use crate::*;
 
 const PLAIN: &str = include_str!("../golden/journal-v1.txt");
 const ENCRYPTED: &str = include_str!("../golden/journal-v1-encrypted.txt");

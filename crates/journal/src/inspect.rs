@@ -7,11 +7,11 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Micros};
 
-use super::crypt::Keys;
-use super::files::Disk;
-use super::format::segment_name;
-use super::reader::{Fetched, Reader};
-use super::segment::{Found, Segment, head_of, segment_size, segments};
+use crate::crypt::Keys;
+use crate::files::Disk;
+use crate::format::segment_name;
+use crate::reader::{Fetched, Reader};
+use crate::segment::{Found, Segment, head_of, segment_size, segments};
 
 /// LIMIT: a run is read in pieces of about this many bytes.
 const FILL: usize = 1 << 20;
@@ -103,7 +103,7 @@ pub fn verify_beside(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Verified> {
 
 /// Reads a journal up to the frame `through`, and reports everything that is wrong with it. If `read_beyond` is set and
 /// no writer is active, also reads the later frames.
-pub(super) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, read_beyond: bool) -> Result<Verified> {
+pub(crate) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, read_beyond: bool) -> Result<Verified> {
     let mut found = Verified::default();
     let mut at = segments(&**disk)?.first().copied().unwrap_or(1);
     loop {

@@ -3,11 +3,11 @@
 use driftless_core::error::Fault;
 use driftless_core::model::Batch;
 
-use super::faulty::Faulty;
-use super::segment::segments;
-use super::tests::*;
-use super::*;
+use crate::faulty::Faulty;
 use crate::format::segment_name;
+use crate::segment::segments;
+use crate::tests::*;
+use crate::*;
 
 const HOUR: i64 = 3_600_000_000;
 

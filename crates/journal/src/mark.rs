@@ -14,8 +14,8 @@
 //! whether frames are missing at the end of the journal. After a power loss the mark may be outdated or unreadable, so
 //! missing frames can go unnoticed. A reader in another process reads up to the mark.
 
-use super::codec::{put, take};
-use super::files::{Disk, DiskFile};
+use crate::codec::{put, take};
+use crate::files::{Disk, DiskFile};
 
 const NAME: &str = "mark";
 const MAGIC: &[u8; 8] = b"driftmrk";
@@ -23,13 +23,13 @@ const LENGTH: usize = 36;
 
 /// The contents of the mark file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(super) struct Mark {
+pub(crate) struct Mark {
     /// The sequence of the last durable frame.
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// The segment that holds that frame, identified by the sequence of the segment's first frame.
-    pub(super) segment: u64,
+    pub(crate) segment: u64,
     /// The offset in that segment at which the frame ends.
-    pub(super) end: u64,
+    pub(crate) end: u64,
 }
 
 impl Mark {
@@ -49,13 +49,13 @@ impl Mark {
     }
 
     /// Reads the mark file on `disk`. Returns `None` if there is none, or if it is damaged.
-    pub(super) fn read(disk: &dyn Disk) -> Option<Self> {
+    pub(crate) fn read(disk: &dyn Disk) -> Option<Self> {
         let mut bytes = [0; LENGTH + 1];
         let length = disk.open(NAME).and_then(|file| file.read(0, &mut bytes)).ok()?;
         Self::decode(&bytes[..length])
     }
 
-    pub(super) fn remove(disk: &dyn Disk) -> std::io::Result<()> {
+    pub(crate) fn remove(disk: &dyn Disk) -> std::io::Result<()> {
         disk.remove(NAME)?;
         disk.sync_names()
     }
@@ -63,11 +63,11 @@ impl Mark {
 
 /// The mark file, which a writer keeps open to overwrite it.
 #[derive(Default)]
-pub(super) struct MarkFile(Option<Box<dyn DiskFile>>);
+pub(crate) struct MarkFile(Option<Box<dyn DiskFile>>);
 
 impl MarkFile {
     /// Writes `mark` into the file. Ignores errors: an old mark only names an earlier frame, which is durable too.
-    pub(super) fn write(&mut self, disk: &dyn Disk, mark: Mark) {
+    pub(crate) fn write(&mut self, disk: &dyn Disk, mark: Mark) {
         if self.0.is_none() {
             self.0 = disk.open(NAME).or_else(|_| disk.create(NAME)).ok();
         }
@@ -79,7 +79,7 @@ impl MarkFile {
     }
 
     /// Makes the mark file durable. After a clean stop, the file then names the last frame even if the power fails.
-    pub(super) fn sync(&mut self, disk: &dyn Disk) {
+    pub(crate) fn sync(&mut self, disk: &dyn Disk) {
         if let Some(file) = &mut self.0
             && file.sync().is_ok()
         {

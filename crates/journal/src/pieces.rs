@@ -12,14 +12,14 @@ use driftless_core::model::{Batch, Position, Steps};
 
 /// A part of a batch: the indexes of its changes and of its marks, and the position before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
-    pub(super) rows: Range<usize>,
-    pub(super) marks: Range<usize>,
-    pub(super) base: Position,
+pub(crate) struct Piece {
+    pub(crate) rows: Range<usize>,
+    pub(crate) marks: Range<usize>,
+    pub(crate) base: Position,
 }
 
 impl Piece {
-    pub(super) fn whole(batch: &Batch) -> Self {
+    pub(crate) fn whole(batch: &Batch) -> Self {
         Self { rows: 0..batch.len(), marks: 0..batch.marks().len(), base: batch.base().clone() }
     }
 
@@ -27,7 +27,7 @@ impl Piece {
     ///
     /// # Errors
     /// PositionLost, when the batch begins after `reached`; Bug, when the positions do not show which part is new.
-    pub(super) fn after(batch: &Batch, reached: &Position) -> Result<Option<Self>> {
+    pub(crate) fn after(batch: &Batch, reached: &Position) -> Result<Option<Self>> {
         let base = batch.base();
         if base > reached {
             return Err(Error::position_lost(format!(
@@ -67,7 +67,7 @@ impl Piece {
 
     /// Cuts off the first changes and returns them: as many as fit into a run of about `bytes`, but at least one if any
     /// is left.
-    pub(super) fn split_off(&mut self, batch: &Batch, bytes: usize) -> Self {
+    pub(crate) fn split_off(&mut self, batch: &Batch, bytes: usize) -> Self {
         let (mut sum, mut end) = (0, self.rows.start);
         while end < self.rows.end && (end == self.rows.start || sum < bytes) {
             let row = batch.row(end);
@@ -83,12 +83,12 @@ impl Piece {
         front
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.marks.is_empty()
     }
 
     /// Returns the position after this piece: the position of its last mark, advanced by the changes after that mark.
-    pub(super) fn end(&self, batch: &Batch) -> Position {
+    pub(crate) fn end(&self, batch: &Batch) -> Position {
         let mark = batch.marks()[self.marks.clone()].last();
         let (at, changes) = mark.map_or((&self.base, self.rows.start), |mark| (&mark.upto, mark.changes));
         let more = self.rows.end.saturating_sub(changes);

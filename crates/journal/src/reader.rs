@@ -13,12 +13,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Table};
 
-use super::crypt::Keys;
-use super::files::Disk;
-use super::format::{Salt, segment_name};
-use super::mark::Mark;
-use super::records::{self, JournalState, Note, Record, Run, Tables};
-use super::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
+use crate::crypt::Keys;
+use crate::files::Disk;
+use crate::format::{Salt, segment_name};
+use crate::mark::Mark;
+use crate::records::{
+    JournalState, Note, Record, Run, Tables, {self},
+};
+use crate::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
 
 /// LIMIT: after a large frame, the buffer is shrunk again to this many bytes.
 const KEEP: usize = 1 << 20;
@@ -36,7 +38,7 @@ pub struct TornTail {
 
 impl TornTail {
     /// Turns the torn tail into a Corrupt error. Use it if frames after this point were already durable.
-    pub(super) fn into_error(self) -> Error {
+    pub(crate) fn into_error(self) -> Error {
         let Self { segment, at, .. } = self;
         Error::corrupt(format!(
             "cannot read the journal: segment {segment} is truncated at byte {at}, before frames that were already \
@@ -63,27 +65,27 @@ pub enum Fetched {
 
 /// The saved state of a reader between two frames. A new reader can continue from it.
 #[derive(Clone)]
-pub(super) struct ResumePoint {
+pub(crate) struct ResumePoint {
     /// The sequence of the segment's first frame.
     first: u64,
     at: u64,
     next: u64,
     link: Option<(Salt, String)>,
     tables: Tables,
-    pub(super) state: JournalState,
+    pub(crate) state: JournalState,
 }
 
 /// Reads a journal, even while a writer appends to it.
 pub struct Reader {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) keys: Keys,
-    pub(super) segment: Option<Segment>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) keys: Keys,
+    pub(crate) segment: Option<Segment>,
     /// The salt and the lineage of the previous segment.
     link: Option<(Salt, String)>,
     tables: Tables,
     /// The offset at which the frame in `records` begins in its segment.
     frame: u64,
-    pub(super) records: Vec<u8>,
+    pub(crate) records: Vec<u8>,
     /// How many bytes of `records` were read.
     used: usize,
     /// The offset in `records` at which the last returned record begins.
@@ -95,17 +97,17 @@ pub struct Reader {
     begins: bool,
     /// The sequence of the next frame.
     next: u64,
-    pub(super) state: JournalState,
+    pub(crate) state: JournalState,
     /// The checkpoint from which the consumer resumed. The first run of each partition must continue from there. `None`
     /// if the checkpoint is unknown, or after a gap.
-    pub(super) from: Option<Checkpoint>,
+    pub(crate) from: Option<Checkpoint>,
     /// The error for the damage that was found. Every later call returns it again.
     sticky_error: Option<String>,
 }
 
 impl Reader {
     /// Creates a reader at the beginning of the segment whose first frame is `first`.
-    pub(super) fn at_segment(disk: Arc<dyn Disk>, keys: Keys, first: u64) -> Self {
+    pub(crate) fn at_segment(disk: Arc<dyn Disk>, keys: Keys, first: u64) -> Self {
         Self {
             disk,
             keys,
@@ -128,7 +130,7 @@ impl Reader {
 
     /// Returns the state of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
     /// frames.
-    pub(super) fn resume_point(&self) -> Option<ResumePoint> {
+    pub(crate) fn resume_point(&self) -> Option<ResumePoint> {
         let segment =
             self.segment.as_ref().filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
         Some(ResumePoint {
@@ -145,7 +147,7 @@ impl Reader {
     ///
     /// # Errors
     /// As [`Reader::next`]; PositionLost, when retention removed the segment.
-    pub(super) fn resume(disk: Arc<dyn Disk>, keys: Keys, point: &ResumePoint) -> Result<Self> {
+    pub(crate) fn resume(disk: Arc<dyn Disk>, keys: Keys, point: &ResumePoint) -> Result<Self> {
         let name = segment_name(point.first);
         let Some(mut segment) = Segment::open(&*disk, point.first, Some(&keys))? else {
             return Err(damaged(&name, 0, "its header is incomplete"));
@@ -163,7 +165,7 @@ impl Reader {
     }
 
     /// Returns the tables that the current segment has defined so far.
-    pub(super) fn tables(&self) -> &[Arc<Table>] {
+    pub(crate) fn tables(&self) -> &[Arc<Table>] {
         self.tables.all()
     }
 
@@ -246,7 +248,7 @@ impl Reader {
     }
 
     /// Goes back to the beginning of the last returned record, so that the next call returns it again.
-    pub(super) fn rewind(&mut self) {
+    pub(crate) fn rewind(&mut self) {
         (self.used, self.run) = (self.record, None);
         if let Some((partition, position)) = self.before.take() {
             self.state.reached.retain(|known| *known != partition);
@@ -258,7 +260,7 @@ impl Reader {
 
     /// Returns the state of the journal at the beginning of the segment where this reader is, or `None` if the segment
     /// has no sound frame yet.
-    pub(super) fn initial_state(mut self) -> Result<Option<JournalState>> {
+    pub(crate) fn initial_state(mut self) -> Result<Option<JournalState>> {
         if self.advance()?.is_some() {
             return Ok(None);
         }
@@ -270,7 +272,7 @@ impl Reader {
 
     /// Returns where reading stopped: the segment's first sequence, the offset at which its last sound frame ends, and
     /// that frame's sequence.
-    pub(super) fn stopped_at(&self) -> (u64, u64, u64) {
+    pub(crate) fn stopped_at(&self) -> (u64, u64, u64) {
         match &self.segment {
             None => (self.next, 0, self.next - 1),
             Some(segment) if self.sticky_error.is_some() => (segment.head().first, self.frame, self.next - 2),
@@ -279,7 +281,7 @@ impl Reader {
     }
 
     /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
-    pub(super) fn salt(&self) -> Salt {
+    pub(crate) fn salt(&self) -> Salt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
         let own = self.segment.as_ref().map(Segment::head).filter(|head| head.first < self.next);
         own.map(|head| head.salt).or(before).unwrap_or_default()

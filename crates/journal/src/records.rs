@@ -8,14 +8,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 
-use super::codec::{
+use crate::codec::{
     Definition, RunHead, Snapshot, StoredMark, StoredPosition, StoredRow, kind, put, put_checkpoint, take,
     take_checkpoint,
 };
-use super::pieces::Piece;
+use crate::pieces::Piece;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
-pub(super) const TABLES_MAX: usize = u16::MAX as usize;
+pub(crate) const TABLES_MAX: usize = u16::MAX as usize;
 /// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
 const SNAPSHOTS_MAX: usize = 1000;
 
@@ -61,20 +61,20 @@ pub enum Note {
 
 /// A summary of a journal up to some record: positions, latest commit time and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(super) struct JournalState {
+pub(crate) struct JournalState {
     /// The position that each partition has reached.
-    pub(super) reached: Checkpoint,
+    pub(crate) reached: Checkpoint,
     /// The latest known commit time so far.
-    pub(super) latest: Micros,
+    pub(crate) latest: Micros,
     /// The number of the last snapshot that was begun.
-    pub(super) last_snapshot: u64,
+    pub(crate) last_snapshot: u64,
     /// The snapshots, oldest first. The last one may be unfinished; then its `ended` is 0.
-    pub(super) snapshots: Vec<Snapshot>,
+    pub(crate) snapshots: Vec<Snapshot>,
 }
 
 impl JournalState {
     /// Updates the state with `note`, which is in the frame `sequence`.
-    pub(super) fn apply(&mut self, note: &Note, sequence: u64) {
+    pub(crate) fn apply(&mut self, note: &Note, sequence: u64) {
         match note {
             Note::Gap { lost, .. } => {
                 self.reached.retain(|partition| !lost.names(partition));
@@ -102,26 +102,26 @@ impl JournalState {
     }
 
     /// Returns the number of the snapshot that is being written, if there is one.
-    pub(super) fn open_snapshot(&self) -> Option<u64> {
+    pub(crate) fn open_snapshot(&self) -> Option<u64> {
         self.snapshots.last().filter(|snapshot| snapshot.ended == 0).map(|snapshot| snapshot.id)
     }
 
     /// Forgets the snapshot that is being written, if there is one.
-    pub(super) fn give_up(&mut self) {
+    pub(crate) fn give_up(&mut self) {
         self.snapshots.retain(|snapshot| snapshot.ended != 0);
     }
 
     /// Returns the complete snapshots, oldest first.
-    pub(super) fn whole(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+    pub(crate) fn whole(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
         self.snapshots.iter().filter(|snapshot| snapshot.ended != 0)
     }
 }
 
 /// The earliest and the latest commit time of a frame's changes; both are 0 if no time is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(super) struct Span {
-    pub(super) earliest: Micros,
-    pub(super) latest: Micros,
+pub(crate) struct Span {
+    pub(crate) earliest: Micros,
+    pub(crate) latest: Micros,
 }
 
 impl Span {
@@ -135,10 +135,10 @@ impl Span {
 
 /// The tables that a segment has defined so far. The number of a table is its index.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tables(Vec<Arc<Table>>);
+pub(crate) struct Tables(Vec<Arc<Table>>);
 
 impl Tables {
-    pub(super) fn all(&self) -> &[Arc<Table>] {
+    pub(crate) fn all(&self) -> &[Arc<Table>] {
         &self.0
     }
 
@@ -173,7 +173,7 @@ impl Tables {
 ///
 /// # Errors
 /// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
-pub(super) fn encode_run(
+pub(crate) fn encode_run(
     out: &mut Vec<u8>,
     tables: &mut Tables,
     span: &mut Span,
@@ -262,7 +262,7 @@ fn op_number(op: Op) -> u8 {
 }
 
 /// Appends the first record of a segment, which holds the state of the journal.
-pub(super) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
+pub(crate) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
     put(out, kind::STATE);
     put_checkpoint(out, &state.reached);
     put(out, (state.latest, state.last_snapshot, state.snapshots.len() as u32));
@@ -271,7 +271,7 @@ pub(super) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
     }
 }
 
-pub(super) fn encode_note(out: &mut Vec<u8>, note: &Note) {
+pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
     match note {
         Note::Gap { at, why, lost } => {
             put(out, (kind::GAP, *at, why.as_str()));
@@ -297,7 +297,7 @@ pub(super) fn encode_note(out: &mut Vec<u8>, note: &Note) {
 }
 
 /// A decoded record.
-pub(super) enum Record {
+pub(crate) enum Record {
     /// A run, or a page of a snapshot. [`Run::fill`] reads its changes piece by piece.
     Run(Run),
     /// The first record of a segment.
@@ -311,7 +311,7 @@ pub(super) enum Record {
 ///
 /// # Errors
 /// Corrupt, when there is no valid record at that offset, or tables are defined in the wrong order.
-pub(super) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> Result<Record> {
+pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> Result<Record> {
     let mut bytes = &records[*used..];
     let rest = &mut bytes;
     let record = match take(rest)? {
@@ -351,13 +351,13 @@ pub(super) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
 
 /// A run or a page that is being read.
 #[derive(Debug)]
-pub(super) struct Run {
-    pub(super) partition: PartitionId,
+pub(crate) struct Run {
+    pub(crate) partition: PartitionId,
     /// The number of the snapshot, if this is one of its pages.
-    pub(super) snapshot: Option<u64>,
+    pub(crate) snapshot: Option<u64>,
     steps: Steps,
     /// The position before the first unread change.
-    pub(super) base: Position,
+    pub(crate) base: Position,
     /// The offset of the first unread mark in the records.
     marks: usize,
     /// How many marks are unread.
@@ -399,7 +399,7 @@ impl Run {
     ///
     /// # Errors
     /// Corrupt, when the records hold no valid changes there.
-    pub(super) fn fill(
+    pub(crate) fn fill(
         &mut self,
         records: &[u8],
         used: &mut usize,
@@ -469,6 +469,6 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
 
 /// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
 /// the last change. Otherwise it is the position of the last mark.
-pub(super) fn reached(batch: &Batch) -> Position {
+pub(crate) fn reached(batch: &Batch) -> Position {
     if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
 }

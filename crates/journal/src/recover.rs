@@ -10,14 +10,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Checkpoint;
 
-use super::codec::Snapshot;
-use super::files::{Disk, failed};
-use super::format::{Salt, segment_name};
-use super::mark::Mark;
-use super::reader::{Fetched, Reader, TornTail};
-use super::records::JournalState;
-use super::segment::{head_of, remove_segment, segments, unreadable};
-use super::writer::{OnDamage, Options};
+use crate::codec::Snapshot;
+use crate::files::{Disk, failed};
+use crate::format::{Salt, segment_name};
+use crate::mark::Mark;
+use crate::options::{OnDamage, Options};
+use crate::reader::{Fetched, Reader, TornTail};
+use crate::records::JournalState;
+use crate::segment::{head_of, remove_segment, segments, unreadable};
 
 /// The result of crash recovery, which runs when a writer opens a journal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -46,7 +46,7 @@ const PIECE: usize = 1 << 20;
 /// # Errors
 /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is full;
 /// Corrupt, when the newest segment is damaged and may not be cut.
-pub(super) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
+pub(crate) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
     remove_unnamed(&**disk)?;
     let mut found = Recovered::default();
     let mut last_cut = None;

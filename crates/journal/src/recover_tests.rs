@@ -4,11 +4,11 @@
 use driftless_core::error::Fault;
 use driftless_core::model::{Batch, Checkpoint};
 
-use super::faulty::Faulty;
-use super::format::{SegmentHead, segment_name};
-use super::mark::Mark;
-use super::tests::*;
-use super::*;
+use crate::faulty::Faulty;
+use crate::format::{SegmentHead, segment_name};
+use crate::mark::Mark;
+use crate::tests::*;
+use crate::*;
 
 #[test]
 fn writing_continues_after_an_empty_segment() {

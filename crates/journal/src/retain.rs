@@ -10,12 +10,12 @@
 use driftless_core::error::Result;
 use driftless_core::model::{Micros, PartitionId, Position};
 
-use super::codec::Snapshot;
-use super::cursors::Cursor;
-use super::files::Disk;
-use super::reader::Reader;
-use super::segment::{head_of, remove_segment, segment_size, segments, unreadable};
-use super::writer::Writer;
+use crate::codec::Snapshot;
+use crate::cursors::Cursor;
+use crate::files::Disk;
+use crate::reader::Reader;
+use crate::segment::{head_of, remove_segment, segment_size, segments, unreadable};
+use crate::writer::Writer;
 
 /// How much of a journal is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table};
 use proptest::prelude::*;
 
-use super::codec::put;
-use super::faulty::Faulty;
-use super::pieces::Piece;
-use super::records::{Record, Span, Tables, decode, encode_run, reached};
-use super::tests::*;
-use super::*;
+use crate::codec::put;
+use crate::faulty::Faulty;
+use crate::pieces::Piece;
+use crate::records::{Record, Span, Tables, decode, encode_run, reached};
+use crate::tests::*;
+use crate::*;
 
 fn begin(name: &str, base: Position, steps: Steps) -> Batch {
     let mut batch = Batch::unpooled();
@@ -23,7 +23,7 @@ fn table(name: &str, shape: &[u8]) -> Arc<Table> {
 }
 
 /// Returns batches of a tail, one of each form.
-pub(super) fn tail() -> Vec<Batch> {
+pub(crate) fn tail() -> Vec<Batch> {
     let mut all = Vec::new();
     // The pin: nothing happened up to this position, and there is no mark.
     all.push(begin("pg/7/1/s", place(1), Steps::Ordinal));
@@ -79,7 +79,7 @@ pub(super) fn tail() -> Vec<Batch> {
 }
 
 /// Returns pages of two scans, one by key and one by cursor. The last page of each scan marks its end.
-pub(super) fn pages() -> Vec<Batch> {
+pub(crate) fn pages() -> Vec<Batch> {
     let mut by_key = begin("!snapshot/1//..", Position::Start, Steps::Key);
     let kv = by_key.table(&Arc::default());
     by_key.push(Op::Put, false, kv, b"/a", b"1", 0);

@@ -10,12 +10,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position};
 
-use super::codec::Snapshot;
-use super::crypt::Keys;
-use super::files::Disk;
-use super::reader::{Fetched, Reader, ResumePoint};
-use super::records::{self, JournalState, Note};
-use super::segment::{Found, Segment, segments};
+use crate::codec::Snapshot;
+use crate::crypt::Keys;
+use crate::files::Disk;
+use crate::reader::{Fetched, Reader, ResumePoint};
+use crate::records::{
+    JournalState, Note, {self},
+};
+use crate::segment::{Found, Segment, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;
@@ -127,7 +129,7 @@ impl Reader {
     ///
     /// # Errors
     /// As [`Reader::at_checkpoint`].
-    pub(super) fn at_checkpoint_near(
+    pub(crate) fn at_checkpoint_near(
         disk: Arc<dyn Disk>,
         keys: Keys,
         from: &Checkpoint,
@@ -192,7 +194,7 @@ impl Reader {
     /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
     /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
     /// [`Fetched::End`] or [`Fetched::Torn`].
-    pub(super) fn skip_until(
+    pub(crate) fn skip_until(
         &mut self,
         through: u64,
         mut wanted: impl FnMut(&Fetched, &Batch) -> bool,

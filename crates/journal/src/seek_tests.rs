@@ -4,11 +4,11 @@
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Steps};
 
-use super::faulty::Faulty;
-use super::format::segment_name;
-use super::segment::segments;
-use super::tests::*;
-use super::*;
+use crate::faulty::Faulty;
+use crate::format::segment_name;
+use crate::segment::segments;
+use crate::tests::*;
+use crate::*;
 
 fn lost(result: Result<Reader, Error>) {
     assert_eq!(result.err().unwrap().fault(), Fault::PositionLost);

@@ -8,11 +8,11 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::crypt::Keys;
-use super::files::{Disk, DiskFile};
-use super::format::{BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first, segment_name};
-use super::frame::Opener;
-use super::mark::Mark;
+use crate::crypt::Keys;
+use crate::files::{Disk, DiskFile};
+use crate::format::{BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first, segment_name};
+use crate::frame::Opener;
+use crate::mark::Mark;
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
@@ -21,7 +21,7 @@ const SKIM: usize = 4 << 10;
 
 /// What a reader finds at an offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(crate) enum Found {
     /// A valid frame.
     Frame(FrameHead),
     /// The segment ends here, and the next one continues.
@@ -39,7 +39,7 @@ enum Probe {
     Broken,
 }
 
-pub(super) struct Segment {
+pub(crate) struct Segment {
     file: Box<dyn DiskFile>,
     name: String,
     opener: Opener,
@@ -47,7 +47,7 @@ pub(super) struct Segment {
     at: u64,
     /// The sequence of the next frame.
     next: u64,
-    pub(super) window: Vec<u8>,
+    pub(crate) window: Vec<u8>,
     /// The offset of `window` in the file.
     start: u64,
     /// How many bytes to read at a time.
@@ -63,7 +63,7 @@ impl Segment {
     /// # Errors
     /// Corrupt, for a damaged head; Config, for another version, or a key that the caller did not give; PositionLost,
     /// when retention has removed the segment.
-    pub(super) fn open(disk: &dyn Disk, first: u64, keys: Option<&Keys>) -> Result<Option<Self>> {
+    pub(crate) fn open(disk: &dyn Disk, first: u64, keys: Option<&Keys>) -> Result<Option<Self>> {
         let name = segment_name(first);
         let file = disk.open(&name).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => outrun(first),
@@ -78,20 +78,20 @@ impl Segment {
         Ok(Some(Self { file, name, opener, at, next: first, window, start: 0, read_ahead: WINDOW, length: 0 }))
     }
 
-    pub(super) fn head(&self) -> &SegmentHead {
+    pub(crate) fn head(&self) -> &SegmentHead {
         self.opener.head()
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    pub(super) fn at(&self) -> u64 {
+    pub(crate) fn at(&self) -> u64 {
         self.at
     }
 
     /// Continues at the frame `next`, which begins at the offset `at`.
-    pub(super) fn go_to(&mut self, at: u64, next: u64) {
+    pub(crate) fn go_to(&mut self, at: u64, next: u64) {
         (self.at, self.next) = (at, next);
     }
 
@@ -99,12 +99,12 @@ impl Segment {
     ///
     /// # Errors
     /// Corrupt, when the frame is damaged or missing. PositionLost, when retention removed it.
-    pub(super) fn next(&mut self, disk: &dyn Disk, out: &mut Vec<u8>) -> Result<Found> {
+    pub(crate) fn next(&mut self, disk: &dyn Disk, out: &mut Vec<u8>) -> Result<Found> {
         self.step(disk, &mut Some(out))
     }
 
     /// Finds the next frame like [`Segment::next`], but neither reads nor checks its payload.
-    pub(super) fn skim(&mut self, disk: &dyn Disk) -> Result<Found> {
+    pub(crate) fn skim(&mut self, disk: &dyn Disk) -> Result<Found> {
         self.read_ahead = SKIM;
         self.step(disk, &mut None)
     }
@@ -254,14 +254,14 @@ fn read_head(file: &dyn DiskFile, name: &str, first: u64) -> Result<Option<(Segm
 
 /// Returns the head of the segment whose first frame is `first`, or `None` if the file ends within the head. Needs no
 /// key.
-pub(super) fn head_of(disk: &dyn Disk, first: u64) -> Result<Option<SegmentHead>> {
+pub(crate) fn head_of(disk: &dyn Disk, first: u64) -> Result<Option<SegmentHead>> {
     let name = segment_name(first);
     let file = disk.open(&name).map_err(|error| unreadable(&name, error))?;
     Ok(read_head(&*file, &name, first)?.map(|(head, _)| head))
 }
 
 /// Returns the first sequence of each segment, in ascending order.
-pub(super) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
+pub(crate) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
     let names = disk.names().map_err(|error| unreadable("folder", error))?;
     let mut found: Vec<u64> = names.iter().filter_map(|name| segment_first(name)).collect();
     found.sort_unstable();
@@ -269,33 +269,33 @@ pub(super) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
 }
 
 /// Returns the size of the segment whose first frame is `first`, in bytes.
-pub(super) fn segment_size(disk: &dyn Disk, first: u64) -> Result<u64> {
+pub(crate) fn segment_size(disk: &dyn Disk, first: u64) -> Result<u64> {
     let name = segment_name(first);
     disk.open(&name).and_then(|file| file.length()).map_err(|error| unreadable(&name, error))
 }
 
 /// Removes the segment whose first frame is `first`, durably.
-pub(super) fn remove_segment(disk: &dyn Disk, first: u64) -> Result<()> {
+pub(crate) fn remove_segment(disk: &dyn Disk, first: u64) -> Result<()> {
     let name = segment_name(first);
     disk.remove(&name).and_then(|()| disk.sync_names()).map_err(|error| unreadable(&name, error))
 }
 
 /// Returns the error for a reader whose next frame, `next`, was removed by retention.
-pub(super) fn outrun(next: u64) -> Error {
+pub(crate) fn outrun(next: u64) -> Error {
     Error::position_lost(format!("cannot read the journal from frame {next}: retention has removed that frame"))
 }
 
 /// Returns the error for the frames `from` to `to`, whose segment file is missing.
-pub(super) fn missing(from: u64, to: u64) -> Error {
+pub(crate) fn missing(from: u64, to: u64) -> Error {
     Error::corrupt(format!("cannot read the journal: frames {from} to {to} are missing; their segment file is gone"))
 }
 
 /// Returns the error for the damaged segment `name`. `at` is the offset of the damage.
-pub(super) fn damaged(name: &str, at: u64, what: &str) -> Error {
+pub(crate) fn damaged(name: &str, at: u64, what: &str) -> Error {
     Error::corrupt(format!("cannot read journal segment {name} at byte {at}: {what}; driftless uses no later data"))
 }
 
 /// Returns the error for the file `name`, which the disk cannot read, cut or remove.
-pub(super) fn unreadable(name: &str, error: std::io::Error) -> Error {
+pub(crate) fn unreadable(name: &str, error: std::io::Error) -> Error {
     Error::config(format!("cannot access journal {name}")).because(error)
 }

@@ -6,25 +6,25 @@ use driftless_core::error::{Error, Fault};
 use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table};
 use proptest::prelude::*;
 
-use super::faulty::Faulty;
-use super::format::segment_name;
-use super::segment::segments;
-use super::*;
+use crate::faulty::Faulty;
+use crate::format::segment_name;
+use crate::segment::segments;
+use crate::*;
 
-pub(super) const LINEAGE: &str = "state pg/7/1/s";
+pub(crate) const LINEAGE: &str = "state pg/7/1/s";
 
-pub(super) fn key(number: u8) -> Key {
+pub(crate) fn key(number: u8) -> Key {
     Key::new(&[number; KEY])
 }
 
 /// Returns keys with the numbers 7 and 8, which read older segments. New segments are encrypted with key `current`, if
 /// any.
-pub(super) fn keys(current: Option<u8>) -> Keys {
+pub(crate) fn keys(current: Option<u8>) -> Keys {
     current.map_or_else(Keys::default, |number| Keys::new(key(number))).with_old(key(7)).with_old(key(8))
 }
 
 /// Returns settings for small segments. The salts are counted, so that every run of a test makes the same bytes.
-pub(super) fn options(segment_bytes: u64, current: Option<u8>) -> Options {
+pub(crate) fn options(segment_bytes: u64, current: Option<u8>) -> Options {
     let mut count = 0;
     let salt = move || {
         count += 1;
@@ -33,25 +33,25 @@ pub(super) fn options(segment_bytes: u64, current: Option<u8>) -> Options {
     Options { segment_bytes, keys: keys(current), pack: Pack::Always, salt: Box::new(salt), ..Options::new(LINEAGE) }
 }
 
-pub(super) fn disk(faulty: &Faulty) -> Arc<dyn Disk> {
+pub(crate) fn disk(faulty: &Faulty) -> Arc<dyn Disk> {
     Arc::new(faulty.clone())
 }
 
-pub(super) fn open(faulty: &Faulty, options: Options) -> Writer {
+pub(crate) fn open(faulty: &Faulty, options: Options) -> Writer {
     Writer::open(disk(faulty), options).unwrap().0
 }
 
 /// Returns the partition that most tests use.
-pub(super) fn partition() -> PartitionId {
+pub(crate) fn partition() -> PartitionId {
     PartitionId::new("pg/7/1/s")
 }
 
-pub(super) fn place(number: u32) -> Position {
+pub(crate) fn place(number: u32) -> Position {
     Position::at(format!("{number:08}"))
 }
 
 /// Returns a batch with one change, which leads from the position `number` to the next one.
-pub(super) fn one(number: u32) -> Batch {
+pub(crate) fn one(number: u32) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), place(number), Steps::Ordinal);
     let table = batch.table(&Arc::new(Table { name: "public.t0".into(), shape: vec![0; 3] }));
@@ -62,7 +62,7 @@ pub(super) fn one(number: u32) -> Batch {
 }
 
 /// Returns a batch that puts `body` under `key` at the time `at`, and leads from the position `base` to `upto`.
-pub(super) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8], body: &[u8], at: i64) -> Batch {
+pub(crate) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8], body: &[u8], at: i64) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(partition, base, Steps::Ordinal);
     let table = batch.table(&Arc::default());
@@ -72,7 +72,7 @@ pub(super) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8]
 }
 
 /// Returns everything that `batch` holds as text, to compare batches.
-pub(super) fn seen(batch: &Batch) -> Vec<String> {
+pub(crate) fn seen(batch: &Batch) -> Vec<String> {
     let mut out = vec![format!("{} {} {:?} {:?}", batch.partition, batch.base(), batch.steps, batch.marks())];
     for (index, row) in batch.rows().enumerate() {
         let position = batch.position(index);
@@ -82,13 +82,13 @@ pub(super) fn seen(batch: &Batch) -> Vec<String> {
 }
 
 /// Everything that a reader returned, and how it ended.
-pub(super) type Everything = (Vec<Vec<String>>, Result<Fetched, Error>);
+pub(crate) type Everything = (Vec<Vec<String>>, Result<Fetched, Error>);
 
-pub(super) fn all(faulty: &Faulty) -> Everything {
+pub(crate) fn all(faulty: &Faulty) -> Everything {
     rest(Reader::at_beginning(disk(faulty), keys(None)).unwrap())
 }
 
-pub(super) fn rest(mut reader: Reader) -> Everything {
+pub(crate) fn rest(mut reader: Reader) -> Everything {
     let mut out = Vec::new();
     loop {
         let mut batch = Batch::unpooled();
@@ -106,13 +106,13 @@ pub(super) fn rest(mut reader: Reader) -> Everything {
 }
 
 /// Reads a whole journal, up to the frame `through`, and returns what is wrong with it.
-pub(super) fn verify(faulty: &Faulty, through: u64) -> Verified {
+pub(crate) fn verify(faulty: &Faulty, through: u64) -> Verified {
     inspect::verify_through(&disk(faulty), &keys(None), through, false).unwrap()
 }
 
 /// Appends `count` batches of one change each to the end of the journal, and returns them as text. Each is durable
 /// before the next.
-pub(super) fn simple(faulty: &Faulty, count: u32, options: Options) -> Vec<Vec<String>> {
+pub(crate) fn simple(faulty: &Faulty, count: u32, options: Options) -> Vec<Vec<String>> {
     let (writer, found) = Writer::open(disk(faulty), options).unwrap();
     let from = found.reached.get(&partition()).boundary().map_or(0, number_of);
     let mut wrote = Vec::new();
@@ -130,17 +130,17 @@ fn number_of(boundary: &[u8]) -> u32 {
 }
 
 /// The changes of a batch. For each: op, fresh, table, key, body, older key, time, and whether a mark follows.
-pub(super) type Plan = Vec<(u8, bool, u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>, i64, bool)>;
+pub(crate) type Plan = Vec<(u8, bool, u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>, i64, bool)>;
 
 /// Returns a strategy for the random changes of one batch.
-pub(super) fn plans() -> impl Strategy<Value = Plan> {
+pub(crate) fn plans() -> impl Strategy<Value = Plan> {
     let bytes = || proptest::collection::vec(any::<u8>(), 0..20);
     let row = (0u8..4, any::<bool>(), 0u8..3, bytes(), bytes(), proptest::option::of(bytes()), -5i64..5, any::<bool>());
     proptest::collection::vec(row, 0..12)
 }
 
 /// Builds the batch that `plan` describes. The positions of its marks count on from `number`.
-pub(super) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
+pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), place(*number), Steps::Ordinal);
     let name = |n: u8| Arc::new(Table { name: format!("public.t{n}"), shape: vec![n; 3] });

@@ -11,77 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId};
 
-use super::back::Back;
-use super::codec::Snapshot;
-use super::crypt::Keys;
-use super::files::Disk;
-use super::format::Salt;
-use super::front::Front;
-use super::records::Note;
-use super::recover::{Recovered, recover};
-
-/// Which frames are packed (compressed).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pack {
-    /// Compress a frame only if that does not delay the writer.
-    WherePays,
-    /// Compress every frame that becomes smaller.
-    Always,
-    /// Compress nothing.
-    Never,
-}
-
-/// What a new writer does if the newest segment of the journal is damaged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnDamage {
-    /// Refuse to open the journal.
-    Refuse,
-    /// Cut the damaged part off, and report it. For callers that can read the lost data again from the source, or
-    /// resync the destinations.
-    Cut,
-}
-
-/// Settings of a writer.
-pub struct Options {
-    /// The name of the source's backend. The writer refuses a folder whose journal has another lineage.
-    pub lineage: String,
-    /// Size at which a segment is closed, in bytes.
-    pub segment_bytes: u64,
-    /// Age at which a segment is closed, in microseconds.
-    pub segment_age: Micros,
-    /// The writer closes a frame when its records reach this many bytes. Each frame is checked, packed and decrypted as
-    /// a whole. A reader holds a frame in memory twice.
-    pub frame_bytes: usize,
-    /// Size of the write buffer in bytes; one batch may exceed it. While the buffer is full, the writer refuses new
-    /// data.
-    pub waiting_bytes: usize,
-    /// Which frames are packed.
-    pub pack: Pack,
-    /// The key that encrypts new segments, if any, and the keys of older ones.
-    pub keys: Keys,
-    /// What to do if the newest part of the journal is damaged.
-    pub on_damage: OnDamage,
-    /// Returns 16 random bytes, new at each call.
-    pub salt: Box<dyn FnMut() -> Salt + Send>,
-}
-
-impl Options {
-    /// Returns the defaults: segments of 64 MiB or an hour, frames of 256 KiB, a write buffer of 16 MiB,
-    /// [`Pack::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
-    pub fn new(lineage: impl Into<String>) -> Self {
-        Self {
-            lineage: lineage.into(),
-            segment_bytes: 64 << 20,
-            segment_age: 3_600_000_000,
-            frame_bytes: 256 << 10,
-            waiting_bytes: 16 << 20,
-            pack: Pack::WherePays,
-            keys: Keys::default(),
-            on_damage: OnDamage::Refuse,
-            salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
-        }
-    }
-}
+use crate::back::Back;
+use crate::codec::Snapshot;
+use crate::files::Disk;
+use crate::front::Front;
+use crate::options::Options;
+use crate::records::Note;
+use crate::recover::{Recovered, recover};
 
 /// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
 /// data is lost.
@@ -219,13 +155,13 @@ impl Writer {
     /// Records that the source may discard its history up to `upto`. Readers must accept this record of
     /// the format, but the product does not write it.
     #[cfg(test)]
-    pub(super) fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
+    pub(crate) fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
         self.front().note(&Note::Released(upto.clone()), now)
     }
 
     /// Replaces the keys. The next record begins a new segment, which is encrypted with the current key of `keys`.
     #[cfg(test)]
-    pub(super) fn use_keys(&self, keys: Keys) -> Result<()> {
+    pub(crate) fn use_keys(&self, keys: crate::Keys) -> Result<()> {
         self.front().use_keys(keys)
     }
 
@@ -307,11 +243,11 @@ impl Writer {
         Ok(())
     }
 
-    pub(super) fn front(&self) -> MutexGuard<'_, Front> {
+    pub(crate) fn front(&self) -> MutexGuard<'_, Front> {
         self.0.front.lock().expect("no thread may panic while the waiting frames are locked")
     }
 
-    pub(super) fn back(&self) -> MutexGuard<'_, Back> {
+    pub(crate) fn back(&self) -> MutexGuard<'_, Back> {
         self.0.back.lock().expect("no thread may panic while the disk is locked")
     }
 }

@@ -8,9 +8,11 @@ use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, Top
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
 
-use super::client::{self, Context};
-use super::state::State;
-use super::topic::Topic;
+use crate::client::{
+    Context, {self},
+};
+use crate::state::State;
+use crate::topic::Topic;
 
 /// LIMIT: bytes of the largest record in a topic that driftless creates. Kafka's default of 1 MiB is too small for the
 /// largest items of etcd in JSON.
@@ -22,16 +24,16 @@ const HISTORY_MS: &str = "604800000";
 const STATE_SEGMENT_MS: &str = "600000";
 
 /// The settings of an existing topic that matter to driftless.
-pub(super) struct TopicConfig {
-    pub(super) partitions: usize,
+pub(crate) struct TopicConfig {
+    pub(crate) partitions: usize,
     /// `max.message.bytes`.
-    pub(super) max_record: usize,
+    pub(crate) max_record: usize,
     /// `cleanup.policy`.
     policy: String,
 }
 
 /// Creates topics and reads their settings.
-pub(super) struct Admin<'t> {
+pub(crate) struct Admin<'t> {
     topic: &'t Topic,
     client: AdminClient<Context>,
     runtime: Handle,
@@ -39,7 +41,7 @@ pub(super) struct Admin<'t> {
 
 impl<'t> Admin<'t> {
     /// Creates the admin client. Its methods block on `runtime` while they wait for the brokers.
-    pub(super) fn new(topic: &'t Topic, runtime: Handle) -> Result<Self> {
+    pub(crate) fn new(topic: &'t Topic, runtime: Handle) -> Result<Self> {
         Ok(Self { topic, client: topic.options.connection.client(&[], Context::new(()))?, runtime })
     }
 
@@ -69,7 +71,7 @@ impl<'t> Admin<'t> {
     ///
     /// # Errors
     /// Config, if a topic is not compacted, or if the number of partitions does not fit the configuration.
-    pub(super) fn check(&self, state: Option<&State>) -> Result<Option<TopicConfig>> {
+    pub(crate) fn check(&self, state: Option<&State>) -> Result<Option<TopicConfig>> {
         let (options, state_topic) = (&self.topic.options, self.topic.state_topic());
         state.map_or(Ok(()), |state| refuse_other_partitions(self.topic, state))?;
         let found = self.find(&options.topic)?;
@@ -93,7 +95,7 @@ impl<'t> Admin<'t> {
     }
 
     /// Creates the topics that are missing, and returns the settings of the topic for the changes.
-    pub(super) fn create(&self) -> Result<TopicConfig> {
+    pub(crate) fn create(&self) -> Result<TopicConfig> {
         let options = &self.topic.options;
         let history = [("min.compaction.lag.ms", HISTORY_MS), ("delete.retention.ms", HISTORY_MS)];
         let state = [("segment.ms", STATE_SEGMENT_MS), ("min.cleanable.dirty.ratio", "0.01")];
@@ -135,7 +137,7 @@ impl<'t> Admin<'t> {
 }
 
 /// Fails if the configured number of partitions has changed since the capture began.
-pub(super) fn refuse_other_partitions(topic: &Topic, state: &State) -> Result<()> {
+pub(crate) fn refuse_other_partitions(topic: &Topic, state: &State) -> Result<()> {
     let (began, configured) = (state.ends.len(), usize::from(topic.options.partitions));
     if began == configured {
         return Ok(());
@@ -149,7 +151,7 @@ pub(super) fn refuse_other_partitions(topic: &Topic, state: &State) -> Result<()
 }
 
 /// Returns a warning if the topic has more `partitions` than the capture uses.
-pub(super) fn unused_partitions(topic: &Topic, partitions: usize) -> Option<Finding> {
+pub(crate) fn unused_partitions(topic: &Topic, partitions: usize) -> Option<Finding> {
     let (name, used) = (&topic.options.topic, usize::from(topic.options.partitions));
     let what = format!(
         "topic {name} has {partitions} partitions, but its capture began with {used}; driftless leaves the new ones \

@@ -14,17 +14,17 @@ use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
-use super::lock;
+use crate::lock;
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     /// The addresses of some brokers, separated by commas.
-    pub(super) brokers: String,
+    pub(crate) brokers: String,
     /// librdkafka's properties for TLS and SASL.
-    pub(super) properties: Vec<(&'static str, Secret)>,
+    pub(crate) properties: Vec<(&'static str, Secret)>,
     /// The periods, and the limits for an answer.
-    pub(super) timing: Timing,
+    pub(crate) timing: Timing,
 }
 
 impl Connection {
@@ -32,7 +32,7 @@ impl Connection {
     ///
     /// # Errors
     /// Config, for example if a certificate cannot be read.
-    pub(super) fn client<C, T>(&self, properties: &[(&str, &str)], context: C) -> Result<T>
+    pub(crate) fn client<C, T>(&self, properties: &[(&str, &str)], context: C) -> Result<T>
     where
         C: ClientContext,
         T: FromClientConfigAndContext<C>,
@@ -63,7 +63,7 @@ impl Connection {
     }
 
     /// Creates a consumer whose `group.id` is `group`. It reads only committed records, and never auto-commits offsets.
-    pub(super) fn consumer<C: ConsumerContext>(
+    pub(crate) fn consumer<C: ConsumerContext>(
         &self,
         group: &str,
         properties: &[(&str, &str)],
@@ -75,10 +75,10 @@ impl Connection {
 }
 
 /// Receives the callbacks of a client, and keeps the last error that the client has reported as an event.
-pub(super) struct Context<T = ()> {
+pub(crate) struct Context<T = ()> {
     last_error: Mutex<Option<(Code, String)>>,
     /// Data for the callbacks of a producer or of a consumer group's member.
-    pub(super) data: T,
+    pub(crate) data: T,
 }
 
 impl<T: Send + Sync> ClientContext for Context<T> {
@@ -102,17 +102,17 @@ impl<T: Send + Sync> ClientContext for Context<T> {
 impl ConsumerContext for Context {}
 
 impl<T> Context<T> {
-    pub(super) fn new(data: T) -> Self {
+    pub(crate) fn new(data: T) -> Self {
         Self { last_error: Mutex::default(), data }
     }
 
     /// Forgets the last error. Call this after a request has succeeded.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         lock(&self.last_error).take();
     }
 
     /// Translates the error of a call. If the call only timed out, uses the last error event, which names the cause.
-    pub(super) fn fault(&self, attempt: &str, error: &KafkaError) -> Error {
+    pub(crate) fn fault(&self, attempt: &str, error: &KafkaError) -> Error {
         let is_vague = matches!(
             code(error),
             Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::MessageTimedOut
@@ -126,7 +126,7 @@ impl<T> Context<T> {
 }
 
 /// Returns Kafka's code for an error.
-pub(super) fn code(error: &KafkaError) -> Code {
+pub(crate) fn code(error: &KafkaError) -> Code {
     match error {
         KafkaError::AdminOp(code) => *code,
         error => error.rdkafka_error_code().unwrap_or(Code::Unknown),
@@ -134,7 +134,7 @@ pub(super) fn code(error: &KafkaError) -> Code {
 }
 
 /// Whether `code` means that a broker denied the login or a permission, or that TLS failed (a bad certificate, say).
-pub(super) fn is_refusal(code: Code) -> bool {
+pub(crate) fn is_refusal(code: Code) -> bool {
     matches!(
         code,
         Code::Authentication
@@ -149,7 +149,7 @@ pub(super) fn is_refusal(code: Code) -> bool {
 }
 
 /// Translates an error code. `reason` is the text of the client or the broker.
-pub(super) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
+pub(crate) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
     // Cut off the suffix, which only describes the state of the client's connection.
     let reason = reason.split(" (after ").next().unwrap_or(reason);
     let what = format!("cannot {attempt}: {reason}");
@@ -168,7 +168,7 @@ pub(super) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
 
 /// Starts `work` on a thread of its own. Unlike a blocking task of the runtime, the thread does not delay the exit of
 /// the process while it waits for a broker.
-pub(super) fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Fut<'static, T> {
+pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Fut<'static, T> {
     let (done, result) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new().name("kafka".into()).spawn(move || drop(done.send(work())));
     Box::pin(async move {

@@ -14,18 +14,18 @@ use driftless_core::model::{Item, Micros, Row};
 type Prefix<'a> = (Option<i128>, &'a [u8]);
 
 /// Returns the prefix of `body`, and its length in bytes.
-pub(super) fn prefix(body: &[u8]) -> Result<(Prefix<'_>, usize)> {
+pub(crate) fn prefix(body: &[u8]) -> Result<(Prefix<'_>, usize)> {
     let read = bincode::borrow_decode_from_slice(body, bincode::config::standard());
     read.map_err(|_| Error::corrupt("cannot read an item of the topic: it is damaged"))
 }
 
 /// Decodes the item in `body`.
-pub(super) fn item(body: &[u8]) -> Result<Item> {
+pub(crate) fn item(body: &[u8]) -> Result<Item> {
     let ((expires, revision), length) = prefix(body)?;
     Ok(Item { value: body[length..].to_vec(), expires, revision: revision.to_vec() })
 }
 
-pub(super) struct Kafka;
+pub(crate) struct Kafka;
 
 impl Bodies for Kafka {
     fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {

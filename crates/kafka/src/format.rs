@@ -16,13 +16,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Micros, Op, Row};
 use serde_json::{Value, json};
 
-use super::convert;
-use super::state::TableId;
+use crate::convert;
+use crate::state::TableId;
 
 /// The name of the header that driftless adds to each record, as a C string for librdkafka.
-pub(super) const C_HEADER: &CStr = c"__driftless";
+pub(crate) const C_HEADER: &CStr = c"__driftless";
 /// [`C_HEADER`] as text.
-pub(super) const HEADER: &str = match C_HEADER.to_str() {
+pub(crate) const HEADER: &str = match C_HEADER.to_str() {
     Ok(name) => name,
     Err(_) => panic!("the name of the header must be UTF-8"),
 };
@@ -33,7 +33,7 @@ const TABLE_FIELD: &str = "__dbz__physicalTableIdentifier";
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     /// JSON in the layout of Debezium's change events, the *envelope*.
     #[default]
     Json,
@@ -45,17 +45,17 @@ pub(super) enum Format {
 
 impl Format {
     /// The values of `format` in the configuration.
-    pub(super) const NAMES: [(&str, Self); 3] =
+    pub(crate) const NAMES: [(&str, Self); 3] =
         [("json", Self::Json), ("json_with_schema", Self::JsonWithSchema), ("binary", Self::Binary)];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
     }
 }
 
 /// What a record does to its key, and where its body is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(super) enum Effect<'a> {
+pub(crate) enum Effect<'a> {
     /// A put. The row's body is the record's value.
     Value,
     /// A put. The row's body is here, in the header.
@@ -72,29 +72,29 @@ pub(super) enum Effect<'a> {
 
 /// The value of the header [`HEADER`]: a version byte, then these fields in bincode's standard encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(super) struct Header<'a> {
+pub(crate) struct Header<'a> {
     /// Number of the record in its partition, from 1.
-    pub(super) sequence: u64,
-    pub(super) table: TableId,
+    pub(crate) sequence: u64,
+    pub(crate) table: TableId,
     /// See [`Row::at`].
-    pub(super) at: Micros,
+    pub(crate) at: Micros,
     /// See [`Row::fresh`].
-    pub(super) fresh: bool,
+    pub(crate) fresh: bool,
     /// See [`Row::key`].
-    pub(super) key: &'a [u8],
-    pub(super) effect: Effect<'a>,
+    pub(crate) key: &'a [u8],
+    pub(crate) effect: Effect<'a>,
 }
 
 impl<'a> Header<'a> {
     /// Replaces the contents of `out` by the header's value.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
         let written = bincode::encode_into_std_write((VERSION, self), out, bincode::config::standard());
         written.map(drop).map_err(|_| Error::bug("cannot encode the header of a record"))
     }
 
     /// Decodes the header's value.
-    pub(super) fn decode(bytes: &'a [u8]) -> Result<Self> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self> {
         let (&VERSION, rest) = bytes.split_first().ok_or_else(damaged)? else {
             return Err(Error::config("a newer driftless wrote this record; use that version"));
         };
@@ -102,7 +102,7 @@ impl<'a> Header<'a> {
     }
 
     /// Returns the body that the record sets; `None` if it removes its key. `value` is the record's value.
-    pub(super) fn body<'b>(&self, value: &'b [u8], scratch: &'b mut Vec<u8>) -> Result<Option<&'b [u8]>>
+    pub(crate) fn body<'b>(&self, value: &'b [u8], scratch: &'b mut Vec<u8>) -> Result<Option<&'b [u8]>>
     where
         'a: 'b,
     {
@@ -128,7 +128,7 @@ fn damaged() -> Error {
 type Span = (usize, usize);
 
 /// Writes the keys and values of one table.
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     format: Format,
     columns: Arc<dyn Columns>,
     is_item: bool,
@@ -146,7 +146,7 @@ pub(super) struct Encoder {
 impl Encoder {
     /// Creates the encoder of a table. Set `is_item` if its bodies are Teleport's items. `connector` is the backend
     /// of the source, and `topic` the name of the topic.
-    pub(super) fn new(
+    pub(crate) fn new(
         format: Format,
         columns: Arc<dyn Columns>,
         table: &Description,
@@ -179,7 +179,7 @@ impl Encoder {
 
     /// Encodes the put or delete `row` into `key` and `value`, which it clears first. Returns the record's effect.
     /// `now` is the current time. For a delete in the binary format, the caller sends no value.
-    pub(super) fn encode<'r>(
+    pub(crate) fn encode<'r>(
         &self,
         row: Row<'r>,
         now: Micros,

@@ -14,10 +14,12 @@ use driftless_core::model::Table;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use super::lock;
-use super::reader::{self, Reader};
-use super::state::{LogPosition, TableId};
-use super::topic::{Metadata, Topic};
+use crate::lock;
+use crate::state::{LogPosition, TableId};
+use crate::topic::reader::{
+    Reader, {self},
+};
+use crate::topic::{Metadata, Topic};
 
 /// LIMIT: how long an unused file is kept.
 const MAX_IDLE: Duration = Duration::from_secs(60);
@@ -30,7 +32,7 @@ const SCHEMA: &str = "pragma journal_mode = off; pragma synchronous = off; pragm
     create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
 
 /// The rows of some partitions. Reads nothing before its first use.
-pub(super) struct Index {
+pub(crate) struct Index {
     topic: Arc<Topic>,
     partitions: Vec<i32>,
     /// The folder for the file. If it does not exist, the file goes into the system's folder for temporary files.
@@ -42,7 +44,7 @@ pub(super) struct Index {
 }
 
 /// The file, and the reader that fills it.
-pub(super) struct Rows {
+pub(crate) struct Rows {
     topic: Arc<Topic>,
     file: Connection,
     /// The reader that fills the file; `None` while the topic does not exist.
@@ -53,10 +55,10 @@ pub(super) struct Rows {
 }
 
 /// A row without its key: the id of its table, the table, and the body.
-pub(super) type IndexedRow = (TableId, Arc<Table>, Vec<u8>);
+pub(crate) type IndexedRow = (TableId, Arc<Table>, Vec<u8>);
 
 impl Index {
-    pub(super) fn new(topic: &Arc<Topic>, partitions: impl Iterator<Item = u16>, folder: PathBuf) -> Self {
+    pub(crate) fn new(topic: &Arc<Topic>, partitions: impl Iterator<Item = u16>, folder: PathBuf) -> Self {
         Self {
             topic: Arc::clone(topic),
             partitions: partitions.map(i32::from).collect(),
@@ -67,12 +69,12 @@ impl Index {
     }
 
     /// Makes later reads wait for the records up to `ends`, which this process has committed.
-    pub(super) fn note_committed(&self, ends: &[LogPosition]) {
+    pub(crate) fn note_committed(&self, ends: &[LogPosition]) {
         ends.clone_into(&mut lock(&self.written));
     }
 
     /// Reads all records that are committed now, and then calls `read` with the rows.
-    pub(super) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
+    pub(crate) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
         let mut slot = lock(&self.rows);
         let metadata = self.topic.read()?;
         let lineage = |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
@@ -90,7 +92,7 @@ impl Index {
     }
 
     /// Drops the file if it has been unused for [`MAX_IDLE`].
-    pub(super) fn drop_if_idle(&self) {
+    pub(crate) fn drop_if_idle(&self) {
         if let Ok(mut slot) = self.rows.try_lock() {
             slot.take_if(|rows| rows.used.is_some_and(|used| used.elapsed() > MAX_IDLE));
         }
@@ -148,12 +150,12 @@ impl Rows {
     }
 
     /// Keeps the file for as long as the index lives, because it will be needed again.
-    pub(super) fn keep(&mut self) {
+    pub(crate) fn keep(&mut self) {
         self.used = None;
     }
 
     /// Returns the row of `key` in the table `name`.
-    pub(super) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<IndexedRow>> {
+    pub(crate) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<IndexedRow>> {
         let mut query =
             self.file.prepare_cached("select id, body from rows where name = ?1 and key = ?2").map_err(fault)?;
         let found = query.query_row(params![name, key], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
@@ -163,7 +165,7 @@ impl Rows {
 
     /// Calls `each` for every row of the table `name` after the key `after`, in key order. Stops if `each` returns
     /// false. Returns whether the scan reached the end of the table.
-    pub(super) fn scan(
+    pub(crate) fn scan(
         &mut self,
         name: &str,
         after: Option<&[u8]>,

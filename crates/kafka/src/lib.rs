@@ -6,15 +6,15 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `settings`, `endpoint` | reads the configuration; opens a side |
+//! | `endpoint::settings`, `endpoint` | reads the configuration; opens a side |
 //! | `client` | creates the clients of librdkafka, and translates their errors |
 //! | `admin` | creates topics, and checks their settings |
 //! | `state` | the capture's state, and positions; pure |
 //! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
-//! | `reader`, `topic` | reads partitions up to an offset; reads the newest state |
+//! | `topic::reader`, `topic` | reads partitions up to an offset; reads the newest state |
 //! | `index`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
-//! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
-//! | `source`, `group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
+//! | `sink`, `sink::writer` | the capture: claims the topic, and writes one transaction for each commit |
+//! | `source`, `topic::group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
 //! Decision 0025 says why it is built this way.
 //!
@@ -25,16 +25,13 @@ mod client;
 mod convert;
 mod endpoint;
 mod format;
-mod group;
 mod index;
-mod reader;
-mod settings;
+mod partition;
 mod sink;
 mod source;
 mod state;
 mod store;
 mod topic;
-mod writer;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -48,7 +45,7 @@ pub const BACKEND: Backend = Backend("kafka");
 pub const REGISTRATION: Registration = Registration {
     backend: BACKEND,
     aliases: &[],
-    read: settings::read,
+    read: endpoint::settings::read,
     codec: |_| Ok(Arc::new(convert::Kafka)),
     // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
     raw: None,

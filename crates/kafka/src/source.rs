@@ -16,78 +16,27 @@ use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::format::Effect;
-use super::index::Index;
-use super::reader::{self, Reader, Step};
-use super::state::{LogPosition, State, TableId};
-use super::topic::{Metadata, Topic};
-use super::{admin, client, lock, store};
+use crate::format::Effect;
+use crate::index::Index;
+use crate::partition::Partition;
+use crate::state::{LogPosition, TableId};
+use crate::topic::reader::{
+    Reader, Step, {self},
+};
+use crate::topic::{Metadata, Topic};
+use crate::{client, lock, store};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// LIMIT: the most changes in a batch. The batch's byte limit does not count the position stored with each change.
 const MAX_CHANGES: usize = 4_096;
 
-/// One partition of a topic. All methods block.
-pub(super) struct Partition {
-    pub(super) topic: Arc<Topic>,
-    pub(super) index: u16,
-    /// What the topic must hold for this destination, such as `teleport`; see [`State::contents`].
-    pub(super) contents: String,
-}
-
-impl Partition {
-    /// Reads the capture's state.
-    ///
-    /// # Errors
-    /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
-    pub(super) fn state(&self) -> Result<Arc<State>> {
-        let Some(state) = self.topic.read()?.state else {
-            let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
-            return Err(Error::transient(what).during(self.topic.attempt("apply")));
-        };
-        admin::refuse_other_partitions(&self.topic, &state)?;
-        if state.contents != self.contents {
-            let what = format!(
-                "it holds `{}`, but this pipeline needs `{}`; set the same `layout` as in the capture; with `raw`, \
-                 `dst` must also have the type of the capture's source",
-                state.contents, self.contents
-            );
-            return Err(Error::config(what).during(self.topic.attempt("apply")));
-        }
-        Ok(state)
-    }
-
-    /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
-    /// remove the missing rows from the destination.
-    pub(super) fn complete_state(&self) -> Result<Arc<State>> {
-        let state = self.state()?;
-        self.refuse_incomplete(&state).map(|()| state)
-    }
-
-    /// Fails if the capture is still copying, or if the partition has lost records.
-    pub(super) fn refuse_incomplete(&self, state: &State) -> Result<()> {
-        let topic = &self.topic;
-        let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
-        let why = match state.is_whole {
-            true if first <= state.starts[usize::from(self.index)] => return Ok(()),
-            true => "the topic has lost records; driftless waits until the capture has written them again",
-            false => "its capture has not finished copying the source; driftless waits for that",
-        };
-        Err(Error::transient(why).during(topic.attempt("apply")))
-    }
-
-    fn end(&self, state: &State) -> Checkpoint {
-        [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
-    }
-}
-
 /// Implements [`Source`] for one partition of a topic.
-pub(super) struct KafkaSource {
-    pub(super) partition: Arc<Partition>,
-    pub(super) index: Arc<Index>,
+pub(crate) struct KafkaSource {
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) index: Arc<Index>,
     /// Bytes that the tail may read ahead.
-    pub(super) prefetch: usize,
+    pub(crate) prefetch: usize,
 }
 
 impl Source for KafkaSource {

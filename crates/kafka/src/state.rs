@@ -17,34 +17,34 @@ use driftless_core::model::{
 use serde::{Deserialize, Serialize};
 
 /// The key of the record that holds the [`State`].
-pub(super) const STATE: &str = "state";
+pub(crate) const STATE: &str = "state";
 /// The key prefix of a record that describes a table. The table's id follows the prefix.
-pub(super) const TABLE: &str = "table/";
+pub(crate) const TABLE: &str = "table/";
 
 /// LIMIT: driftless counts the age of [`State::complete`] as lag only above this many microseconds. The margin keeps
 /// clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
 const MAX_SILENCE: Micros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
-pub(super) type TableId = u64;
+pub(crate) type TableId = u64;
 
 /// A point between two records of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LogPosition {
+pub(crate) struct LogPosition {
     /// Number of the last record before this point; 0 if there is none.
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// The offset that follows the last record before this point.
-    pub(super) offset: i64,
+    pub(crate) offset: i64,
 }
 
 impl LogPosition {
     /// Encodes this point as a [`Position`].
-    pub(super) fn position(self) -> Position {
+    pub(crate) fn position(self) -> Position {
         Position::at(format!("{:015}/{:015}", self.sequence, self.offset))
     }
 
     /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
-    pub(super) fn of(position: &Position) -> Option<Self> {
+    pub(crate) fn of(position: &Position) -> Option<Self> {
         let (sequence, offset) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
         Some(Self { sequence: sequence.parse().ok()?, offset: offset.parse().ok()? })
     }
@@ -53,51 +53,51 @@ impl LogPosition {
 /// The capture's state: what it has written, and which process owns the topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct State {
+pub(crate) struct State {
     /// Version of this format.
-    pub(super) format: u32,
+    pub(crate) format: u32,
     /// The identity of the topic, which the first claim chooses.
-    pub(super) identity: String,
+    pub(crate) identity: String,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
-    pub(super) lineage: String,
+    pub(crate) lineage: String,
     /// What the records hold: `teleport`, or `raw <backend>`.
-    pub(super) contents: String,
+    pub(crate) contents: String,
     /// The end of each partition.
-    pub(super) ends: Vec<LogPosition>,
+    pub(crate) ends: Vec<LogPosition>,
     /// The first offset of each partition at the time when the capture chose `lineage`. If a partition begins at a
     /// higher offset now, records were deleted.
-    pub(super) starts: Vec<i64>,
+    pub(crate) starts: Vec<i64>,
     /// The id of each raw table that the capture covers, by its name.
-    pub(super) tables: BTreeMap<String, TableId>,
+    pub(crate) tables: BTreeMap<String, TableId>,
     /// Whether the topic holds every row of the source.
-    pub(super) is_whole: bool,
+    pub(crate) is_whole: bool,
     /// The time up to which the topic has every change of the source.
-    pub(super) complete: Option<Micros>,
+    pub(crate) complete: Option<Micros>,
     /// The capture's lag in milliseconds.
-    pub(super) lag_ms: u64,
+    pub(crate) lag_ms: u64,
     /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
-    pub(super) heartbeats: BTreeMap<String, String>,
+    pub(crate) heartbeats: BTreeMap<String, String>,
     /// The stream that writes the topic; `None` after `forget`.
-    pub(super) stream: Option<Stream>,
+    pub(crate) stream: Option<Stream>,
 }
 
 /// The record of the stream that writes a topic. Such a stream has exactly one lane.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Stream {
-    pub(super) name: String,
-    pub(super) owner: String,
-    pub(super) layout: String,
-    pub(super) extent: String,
-    pub(super) foreign: bool,
-    pub(super) epoch: u64,
-    pub(super) number: u64,
-    pub(super) checkpoint: BTreeMap<String, String>,
+pub(crate) struct Stream {
+    pub(crate) name: String,
+    pub(crate) owner: String,
+    pub(crate) layout: String,
+    pub(crate) extent: String,
+    pub(crate) foreign: bool,
+    pub(crate) epoch: u64,
+    pub(crate) number: u64,
+    pub(crate) checkpoint: BTreeMap<String, String>,
 }
 
 impl State {
     /// Decodes the value of the record [`STATE`].
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
         if state.format > StreamRecord::FORMAT {
             return Err(Error::config("a newer driftless has written the capture's state; use that version"));
@@ -106,7 +106,7 @@ impl State {
     }
 
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+    pub(crate) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
         let Some(own) = self.stream.as_ref().filter(|own| own.name == stream.as_str()) else { return Ok(None) };
         let positions = own.checkpoint.iter().map(|(name, at)| Ok((PartitionId::new(name.as_str()), at.parse()?)));
         let checkpoint = positions.collect::<Result<_>>()?;
@@ -120,7 +120,7 @@ impl State {
     }
 
     /// Records the stream's last commit.
-    pub(super) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
+    pub(crate) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
         let Some(stream) = &mut self.stream else { return };
         stream.number = number;
         stream.checkpoint = checkpoint.iter().map(|(name, at)| (name.to_string(), at.to_string())).collect();
@@ -132,38 +132,38 @@ impl State {
     }
 
     /// Returns the name of a partition in checkpoints.
-    pub(super) fn partition(&self, index: u16) -> PartitionId {
+    pub(crate) fn partition(&self, index: u16) -> PartitionId {
         PartitionId::new(format!("kafka/{}/{index}", self.lineage))
     }
 
     /// Returns whether partition `index` has lost records, other than by compaction. `first` and `next` are its
     /// current first offset and end offset.
-    pub(super) fn has_lost(&self, index: usize, (first, next): (i64, i64)) -> bool {
+    pub(crate) fn has_lost(&self, index: usize, (first, next): (i64, i64)) -> bool {
         self.starts.get(index).is_some_and(|start| first > *start)
             || self.ends.get(index).is_some_and(|end| next < end.offset)
     }
 
     /// Returns how far the topic is behind the capture's source at the time `now`.
-    pub(super) fn delay(&self, now: Micros) -> Duration {
+    pub(crate) fn delay(&self, now: Micros) -> Duration {
         let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > MAX_SILENCE);
         Duration::from_micros(silence.unwrap_or(0).unsigned_abs()).max(Duration::from_millis(self.lag_ms))
     }
 }
 
 /// Returns the id of the raw table `name` whose bodies have the layout `signature`.
-pub(super) fn table_id(name: &str, signature: &str) -> TableId {
+pub(crate) fn table_id(name: &str, signature: &str) -> TableId {
     let hash = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, format!("{name}\0{signature}").as_bytes());
     // Programs that read JSON keep only 53 bits of a number.
     (hash.as_u64_pair().1 & ((1 << 53) - 1)).max(1)
 }
 
 /// Returns the value of the record that holds `table`.
-pub(super) fn encode_table(table: &Table) -> String {
+pub(crate) fn encode_table(table: &Table) -> String {
     serde_json::json!({ "name": table.name, "shape": STANDARD.encode(&table.shape) }).to_string()
 }
 
 /// Decodes what [`encode_table`] has returned.
-pub(super) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
+pub(crate) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
     let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| broken())?;
     let shape = value["shape"].as_str().and_then(|shape| STANDARD.decode(shape).ok());
     let (name, shape) = value["name"].as_str().zip(shape).ok_or_else(broken)?;

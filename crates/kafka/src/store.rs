@@ -9,11 +9,11 @@ use driftless_core::model::{Batch, Layout, Op, Position, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Stamp, Store};
 
-use super::index::Index;
-use super::sink::Catalog;
-use super::source::Partition;
-use super::state::{State, TableId};
-use super::topic::{Metadata, Topic};
+use crate::index::Index;
+use crate::partition::Partition;
+use crate::sink::Catalog;
+use crate::state::{State, TableId};
+use crate::topic::{Metadata, Topic};
 
 /// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
 /// rows.
@@ -21,7 +21,7 @@ const RANGE_SUFFIX: &str = "..";
 
 /// Whether a pipeline reads the topic or writes it.
 #[derive(Clone)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// An applier, which reads one partition.
     Applier(Arc<Partition>),
     /// The capture, which compares the topic with its source.
@@ -29,14 +29,14 @@ pub(super) enum Role {
 }
 
 /// Reads the rows of a topic.
-pub(super) struct KafkaStore {
-    pub(super) topic: Arc<Topic>,
-    pub(super) index: Arc<Index>,
-    pub(super) role: Role,
+pub(crate) struct KafkaStore {
+    pub(crate) topic: Arc<Topic>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) role: Role,
 }
 
 /// Returns the tables that the capture covers.
-pub(super) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
+pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
         (Layout::Teleport, _) => vec![0],
         (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
@@ -46,7 +46,7 @@ pub(super) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<T
 
 impl Role {
     /// Reads the capture's state. For an applier, fails like [`Partition::state`].
-    pub(super) fn state(&self, topic: &Topic) -> Result<Option<Arc<State>>> {
+    pub(crate) fn state(&self, topic: &Topic) -> Result<Option<Arc<State>>> {
         if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
     }
 
@@ -173,7 +173,7 @@ impl Store for KafkaStore {
 /// The heartbeats of the source's Teleport auth servers, read from the capture's state. An applier uses them to tell
 /// copied heartbeats from those of a Teleport cluster that runs on the destination. For this it needs the heartbeats of
 /// all partitions, not only of the partition that it applies.
-pub(super) struct Heartbeats(pub(super) Arc<Topic>);
+pub(crate) struct Heartbeats(pub(crate) Arc<Topic>);
 
 impl Heartbeats {
     /// Fills `batch` with the heartbeats whose keys `is_wanted` accepts.

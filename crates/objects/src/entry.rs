@@ -17,19 +17,19 @@ const FOLDER_MODE: u32 = 0o750;
 const FILE_MODE: u32 = 0o640;
 
 /// A name in an open folder. No file of that name has to exist.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     folder: OwnedFd,
     name: String,
 }
 
 impl Entry {
     /// Finds `name`, whose parts are separated by `/`, below `root`. Only `root` may be a link.
-    pub(super) fn find(root: &Path, name: &str) -> io::Result<Self> {
+    pub(crate) fn find(root: &Path, name: &str) -> io::Result<Self> {
         Self::walk(root, name, false)
     }
 
     /// Like [`Entry::find`], but creates the folders that are missing.
-    pub(super) fn make(root: &Path, name: &str) -> io::Result<Self> {
+    pub(crate) fn make(root: &Path, name: &str) -> io::Result<Self> {
         std::fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(root)?;
         Self::walk(root, name, true)
     }
@@ -54,7 +54,7 @@ impl Entry {
     }
 
     /// Opens the file, unless it is a link.
-    pub(super) fn open(&self, flags: OFlags) -> io::Result<File> {
+    pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
         let (flags, mode) = (flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(FILE_MODE));
         rustix::fs::openat(&self.folder, &self.name, flags, mode).map(File::from).map_err(|error| {
             if self.stat().is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Symlink) {
@@ -69,17 +69,17 @@ impl Entry {
     }
 
     /// Returns the status of the entry itself, even if it is a link.
-    pub(super) fn stat(&self) -> io::Result<rustix::fs::Stat> {
+    pub(crate) fn stat(&self) -> io::Result<rustix::fs::Stat> {
         Ok(rustix::fs::statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
     /// Removes the file.
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(&self.folder, &self.name, AtFlags::empty())?)
     }
 
     /// Gives the file the name `to`, and may keep its old name. Fails with `AlreadyExists` if `to` exists.
-    pub(super) fn publish(&self, to: &Self) -> io::Result<()> {
+    pub(crate) fn publish(&self, to: &Self) -> io::Result<()> {
         match rustix::fs::renameat_with(&self.folder, &self.name, &to.folder, &to.name, RenameFlags::NOREPLACE) {
             // NFS does not support `NOREPLACE`, but a hard link also fails if the name exists.
             Err(Errno::INVAL | Errno::NOSYS) => {
@@ -90,7 +90,7 @@ impl Entry {
     }
 
     /// Replaces `to` by a link to `target` in one step. The link has this entry's name until then.
-    pub(super) fn link(&self, target: &str, to: &Self) -> io::Result<()> {
+    pub(crate) fn link(&self, target: &str, to: &Self) -> io::Result<()> {
         rustix::fs::symlinkat(target, &self.folder, &self.name)?;
         Ok(rustix::fs::renameat(&self.folder, &self.name, &to.folder, &to.name)?)
     }

@@ -48,7 +48,7 @@ impl Folder {
     }
 
     /// Calls `work` with `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
-    pub(super) fn blocking<T: Send + 'static>(
+    pub(crate) fn blocking<T: Send + 'static>(
         &self,
         verb: &str,
         name: &str,
@@ -124,17 +124,17 @@ impl Folder {
     }
 
     /// Opens the object `name` for reading.
-    pub(super) fn open(&self, name: &str) -> io::Result<File> {
+    pub(crate) fn open(&self, name: &str) -> io::Result<File> {
         Entry::find(&self.root, name)?.open(OFlags::RDONLY)
     }
 
     /// Finds an unfinished file.
-    pub(super) fn unfinished(&self, id: &str) -> io::Result<Entry> {
+    pub(crate) fn unfinished(&self, id: &str) -> io::Result<Entry> {
         Entry::find(&self.root, &format!("{UNFINISHED}/{id}"))
     }
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
-    pub(super) fn require_made(&self) -> io::Result<()> {
+    pub(crate) fn require_made(&self) -> io::Result<()> {
         let gone =
             "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
         self.root.join(UNFINISHED).try_exists()?.then_some(()).ok_or_else(|| io::Error::other(gone))
@@ -161,7 +161,7 @@ impl Folder {
 }
 
 /// Reads exactly these bytes of a file.
-pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+pub(crate) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }

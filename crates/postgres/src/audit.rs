@@ -10,9 +10,9 @@ use driftless_core::model::{Event, Micros, Row, Table};
 use jiff::Timestamp;
 use uuid::Uuid;
 
-use super::rowcodec::{self, Columns, Value};
-use super::shape::{Column, Constraint, Index, Shape, Shapes};
-use super::wire::frames::EPOCH_MICROS;
+use crate::rowcodec::{self, Columns, Value};
+use crate::shape::{Column, Constraint, Index, Shape, Shapes};
+use crate::wire::frames::EPOCH_MICROS;
 
 /// The name of the table in which Teleport stores audit events.
 pub const EVENTS: &str = "public.events";
@@ -66,13 +66,13 @@ pub fn shape() -> Shape {
 }
 
 /// Reads and writes events as Teleport stores them in PostgreSQL.
-pub(super) struct AuditTable {
+pub(crate) struct AuditTable {
     table: Arc<Table>,
     shapes: Shapes,
 }
 
 impl AuditTable {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { table: shape().table(), shapes: Shapes::default() }
     }
 

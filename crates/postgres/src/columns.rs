@@ -14,8 +14,8 @@ use driftless_core::model::{Row, Table};
 use fallible_iterator::FallibleIterator as _;
 use serde_json::Value as Json;
 
-use super::rowcodec::{self, Value};
-use super::shape::{Column, Shapes};
+use crate::rowcodec::{self, Value};
+use crate::shape::{Column, Shapes};
 
 const JSONB: u32 = 3802;
 const NUMERIC: u32 = 1700;
@@ -50,7 +50,7 @@ const DAY: i64 = 86_400_000_000;
 
 /// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
-pub(super) struct PgColumns(Shapes);
+pub(crate) struct PgColumns(Shapes);
 
 impl Columns for PgColumns {
     fn describe(&self, table: &Arc<Table>) -> Result<Description> {

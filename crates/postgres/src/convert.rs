@@ -79,7 +79,7 @@ impl Bodies for Postgresql {
     }
 }
 
-pub(super) fn fill(shapes: &Shapes, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+pub(crate) fn fill(shapes: &Shapes, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
     let (old, new) = (shapes.get(older.table)?, shapes.get(patch.table)?);
     rowcodec::fill((&old, older.body), (&new, patch.body), out)
 }

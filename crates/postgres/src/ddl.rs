@@ -13,7 +13,7 @@
 use driftless_core::error::{Error, Result};
 
 pub(crate) use super::name::quoted as quote;
-use super::shape::{Column, Identity, Sequence, Shape, UserType, UserTypeKind};
+use crate::shape::{Column, Identity, Sequence, Shape, UserType, UserTypeKind};
 
 /// Quotes the name of a table, or of another object in a schema, for SQL: `"schema"."name"`.
 pub fn qualified(schema: &str, name: &str) -> String {
@@ -182,7 +182,7 @@ fn create_type(one: &UserType) -> String {
 }
 
 /// Returns a `collate` clause with a leading space, or nothing if there is no collation.
-pub(super) fn collate(collation: Option<&str>) -> String {
+pub(crate) fn collate(collation: Option<&str>) -> String {
     collation.map(|name| format!(" collate {name}")).unwrap_or_default()
 }
 

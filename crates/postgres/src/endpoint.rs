@@ -37,7 +37,7 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     }
 }
 
-pub(super) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+pub(crate) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
     let (options, endpoint) = (options(settings, pipeline), parse_endpoint(settings, pipeline, side)?);
     let place = describe(endpoint.info());
     if side == Side::Sink && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings)) {

@@ -16,10 +16,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Micros};
 use uuid::Uuid;
 
-use super::ddl::qualified;
-use super::rowcodec::{self, Columns, Value};
-use super::shape::{Column, Constraint, Identity, Index, Shape};
-use super::wire::frames::EPOCH_MICROS;
+use crate::ddl::qualified;
+use crate::rowcodec::{self, Columns, Value};
+use crate::shape::{Column, Constraint, Identity, Index, Shape};
+use crate::wire::frames::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.
 const REVISION_NAMESPACE: Uuid = Uuid::from_u128(0x9d1c_1f5e_70c6_4f3b_9a56_5a0e_6d2f_b3c1);
@@ -208,7 +208,7 @@ impl Kv {
 }
 
 /// Returns the error for a table that differs from Teleport's `kv`.
-pub(super) fn not_teleports(shape: &Shape, why: &str) -> Error {
+pub(crate) fn not_teleports(shape: &Shape, why: &str) -> Error {
     Error::config(format!(
         "cannot read table {:?} as a Teleport backend of schema version 2: {why}; for other tables use layout: raw",
         shape.full_name()

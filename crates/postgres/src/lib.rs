@@ -1,19 +1,19 @@
 //! PostgreSQL 13 and later, self-hosted or managed, as a source and as a sink.
 //!
-//! - `settings` reads the configuration; [`options`] holds the settings of one endpoint; [`conn`] connects with them.
+//! - `settings` reads the configuration; `options` holds the settings of one endpoint; [`conn`] connects with them.
 //! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
-//! - [`name`] is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
-//!   raw layout. [`audit`] converts the rows of Teleport's audit log. `columns` shows rows as JSON.
+//! - `name` is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
+//!   raw layout. `audit` converts the rows of Teleport's audit log. `columns` shows rows as JSON.
 //! - [`catalog`] reads table definitions from a server; [`ddl`] creates the same tables on another one.
 //! - [`store`] reads the rows that exist, [`stream`] follows the changes, and [`wire`] decodes the bytes of the
 //!   replication stream.
-//! - [`sink`] receives a stream, through one [`writer`] per lane. A lane gets a fixed share of the keys.
+//! - [`sink`] receives a stream, through one `writer` per lane. A lane gets a fixed share of the keys.
 //!
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 
 pub mod admin;
-pub mod audit;
+mod audit;
 pub mod catalog;
 mod columns;
 pub mod conn;
@@ -22,17 +22,17 @@ pub mod ddl;
 mod endpoint;
 mod fingerprint;
 pub mod kvrow;
-pub mod name;
-pub mod options;
+mod name;
+mod options;
 pub mod rowcodec;
-pub mod sequence;
+mod sequence;
 mod settings;
 pub mod shape;
 pub mod sink;
 pub mod store;
 pub mod stream;
 pub mod wire;
-pub mod writer;
+mod writer;
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::shape::Shape;
+use crate::shape::Shape;
 
 /// The value of one column of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -284,7 +284,7 @@ fn same_value(value: Value<'_>, other: Value<'_>) -> Result<bool> {
 
 /// Fails unless `body` is one complete body of a table with this `shape`.
 #[cfg(test)]
-pub(super) fn check(shape: &Shape, body: &[u8]) -> Result<()> {
+pub(crate) fn check(shape: &Shape, body: &[u8]) -> Result<()> {
     let mut columns = Columns::expect(body, shape.columns.len())?;
     for value in columns.by_ref() {
         value?;

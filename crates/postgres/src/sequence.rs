@@ -12,8 +12,8 @@ use driftless_core::model::Table;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use super::conn::translate;
-use super::name::TableName;
+use crate::conn::translate;
+use crate::name::TableName;
 
 /// Name of the virtual table of sequences. The `!` marks a virtual table, see [`Table::is_pseudo`].
 pub const TABLE: &str = "!sequences";

@@ -15,7 +15,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
 use serde::{Deserialize, Serialize};
 
-use super::name::{self, TableName, quoted};
+use crate::name::{self, TableName, quoted};
 
 const VERSION: u32 = 1;
 
@@ -267,7 +267,7 @@ impl Default for UserTypeKind {
 
 impl Column {
     /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
-    pub(super) fn built_in(number: i16, name: &str, type_oid: u32, type_name: &str, output: &str) -> Self {
+    pub(crate) fn built_in(number: i16, name: &str, type_oid: u32, type_name: &str, output: &str) -> Self {
         Self {
             name: name.into(),
             number,

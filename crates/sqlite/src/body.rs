@@ -18,7 +18,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Item, Micros};
 use rusqlite::types::ValueRef;
 
-use super::time;
+use crate::time;
 
 const VERSION: u8 = 1;
 

@@ -8,12 +8,12 @@ use driftless_core::error::Result;
 use driftless_core::model::Finding;
 use rustix::fs::{Access, access};
 
-use super::differ::check_item_count;
-use super::fault::fault;
-use super::open::locate;
-use super::options::{Journal, Options, Role, Sync};
-use super::time;
-use super::writer::now;
+use crate::clock::now;
+use crate::fault::fault;
+use crate::open::locate;
+use crate::options::{Journal, Options, Role, Sync};
+use crate::source::differ::check_item_count;
+use crate::time;
 
 /// Selects the time at which the newest item was written. It reads only the rows with the highest rowids. These are the
 /// newest, because Teleport replaces the whole row on each change.

@@ -13,7 +13,7 @@ use driftless_core::store::Store;
 use crate::open::locate;
 use crate::{BACKEND, Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
 
-pub(super) fn open(options: &Options, side: Side) -> Result<Endpoint> {
+pub(crate) fn open(options: &Options, side: Side) -> Result<Endpoint> {
     let role = if side == Side::Source { Role::Source } else { Role::Sink };
     let store: Option<Arc<dyn Store>> = Some(Arc::new(SqliteStore::open(options, role)?));
     let (source, sink) = match side {

@@ -10,11 +10,11 @@ use driftless_core::model::Micros;
 use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
-use super::fault::fault;
-use super::log::{Event, LogPosition, LogState};
-use super::reader::View;
-use super::rows::{Key, Rows};
-use super::time;
+use crate::fault::fault;
+use crate::log::{Event, LogPosition, LogState};
+use crate::reader::View;
+use crate::rows::{Key, Rows};
+use crate::time;
 
 const ATTEMPT: &str = "read table events";
 

@@ -16,7 +16,7 @@
 //! The position contains the time at which driftless last saw the end of the log. So a restarted tail can prove as much
 //! as one that never stopped. There is no clock here: the caller passes all times.
 
-use super::time;
+use crate::time;
 
 const SECOND: i128 = 1_000_000_000;
 
@@ -176,7 +176,7 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
     })
 }
 
-pub(super) const GAP: &str = "changes are missing in the log after the last one that driftless read";
+pub(crate) const GAP: &str = "changes are missing in the log after the last one that driftless read";
 const BY_HAND: &str = "the file was changed without an event, for example with `sqlite3`";
 
 /// Returns whether rows were changed without an event since driftless last saw the end of the log. Each commit of

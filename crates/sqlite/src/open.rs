@@ -7,10 +7,12 @@ use std::fs;
 use std::path::Path;
 
 use driftless_core::error::{Error, Fault, Result};
+use rusqlite::{Connection, OpenFlags};
 
-use super::options::{Options, Role};
-use super::reader::Reader;
-use super::watch::Watch;
+use crate::fault::fault;
+use crate::options::{Options, Role};
+use crate::reader::{Reader, uri};
+use crate::watch::Watch;
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
 pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
@@ -70,4 +72,17 @@ fn check_path(path: &Path) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Opens a connection for writing. The file must exist.
+pub(crate) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
+    let failed = |error| fault(attempt, error);
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
+    connection.busy_timeout(options.busy_timeout).map_err(failed)?;
+    if let Some(journal) = options.journal {
+        connection.pragma_update(None, "journal_mode", journal.sql()).map_err(failed)?;
+    }
+    connection.pragma_update(None, "synchronous", options.sync.sql()).map_err(failed)?;
+    Ok(connection)
 }

@@ -32,10 +32,10 @@ pub enum Sync {
 
 impl Sync {
     /// Each value with its name in SQLite and in Teleport's option `sync`.
-    pub(super) const ALL: [(&str, Self); 4] =
+    pub(crate) const ALL: [(&str, Self); 4] =
         [("OFF", Self::Off), ("NORMAL", Self::Normal), ("FULL", Self::Full), ("EXTRA", Self::Extra)];
 
-    pub(super) fn sql(self) -> &'static str {
+    pub(crate) fn sql(self) -> &'static str {
         name(&Self::ALL, self)
     }
 }
@@ -68,7 +68,7 @@ impl Journal {
         ("OFF", Self::Off),
     ];
 
-    pub(super) fn sql(self) -> &'static str {
+    pub(crate) fn sql(self) -> &'static str {
         name(&Self::ALL, self)
     }
 }

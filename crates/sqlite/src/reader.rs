@@ -32,9 +32,9 @@ use driftless_core::error::{Error, Fault, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
-use super::fault::fault;
-use super::lock;
-use super::watch::{FileId, Signature, Watch, beside};
+use crate::fault::fault;
+use crate::lock;
+use crate::watch::{FileId, Signature, Watch, beside};
 
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
 const KEPT: usize = 4;
@@ -255,6 +255,20 @@ fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
 pub fn uri(file: &Path, query: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
     format!("file:{}?{query}", percent_encode(file.as_os_str().as_bytes(), ESCAPED))
+}
+
+/// Runs blocking work on the threads that the runtime has for it.
+pub(crate) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    match tokio::task::spawn_blocking(f).await {
+        Ok(result) => result,
+        Err(error) if error.is_cancelled() => Err(Error::stopped()),
+        Err(error) => Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error)),
+    }
+}
+
+pub(crate) fn no_table(reader: &Reader) -> Error {
+    let file = reader.file().display();
+    Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
 }
 
 #[cfg(test)]

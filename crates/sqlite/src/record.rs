@@ -9,15 +9,17 @@
 //! the lane returns.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{self, CommitState, LaneState};
+use driftless_core::ledger::{
+    CommitState, LaneState, {self},
+};
 use driftless_core::model::{
     Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
-use super::fault::fault;
+use crate::fault::fault;
 
-pub(super) struct Lane {
+pub(crate) struct Lane {
     owner: String,
     scope: Scope,
     foreign: bool,
@@ -96,7 +98,7 @@ pub fn mark_replaced(connection: &Connection) -> Result<()> {
 ///
 /// # Errors
 /// Config.
-pub(super) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Result<Option<Lane>> {
+pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Result<Option<Lane>> {
     let text = "select distinct stream from driftless_lane where stream <> ?1 and stream not like '!%'";
     let others = connection
         .prepare(text)

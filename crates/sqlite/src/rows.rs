@@ -6,8 +6,8 @@ use driftless_core::model::{Batch, Micros, Op};
 use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use super::body::Body;
-use super::fault::fault;
+use crate::body::Body;
+use crate::fault::fault;
 
 struct Entry {
     key_end: usize,

@@ -20,15 +20,14 @@ use driftless_core::ledger::refuse_if_claimed;
 use driftless_core::model::{Claim, Finding, LaneRecord, StreamId, StreamRecord, Table};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
-use rusqlite::{Connection, OpenFlags, TransactionBehavior};
+use rusqlite::{Connection, TransactionBehavior};
 
-use super::fault::fault;
-use super::open::{locate, locate_early};
-use super::options::{Journal, Options, Role};
-use super::reader::uri;
-use super::store::blocking;
-use super::writer::SqliteWriter;
-use super::{record, schema};
+use crate::fault::fault;
+use crate::open::{connect, locate, locate_early};
+use crate::options::{Journal, Options, Role};
+use crate::reader::blocking;
+use crate::writer::SqliteWriter;
+use crate::{record, schema};
 
 /// One SQLite file as a destination.
 pub struct SqliteSink {
@@ -136,19 +135,6 @@ fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connectio
     let taken = record::claim(&transaction, claim)?;
     transaction.commit().map_err(|error| fault(attempt, error))?;
     Ok((taken, connection))
-}
-
-/// Opens a connection for writing. The file must exist.
-pub(super) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
-    let failed = |error| fault(attempt, error);
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
-    connection.busy_timeout(options.busy_timeout).map_err(failed)?;
-    if let Some(journal) = options.journal {
-        connection.pragma_update(None, "journal_mode", journal.sql()).map_err(failed)?;
-    }
-    connection.pragma_update(None, "synchronous", options.sync.sql()).map_err(failed)?;
-    Ok(connection)
 }
 
 /// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both

@@ -6,18 +6,19 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::Result;
 use driftless_core::model::{Batch, Position, Table};
 use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store, between, bounds};
+use driftless_core::store::{Range, Store, between};
 use rusqlite::types::ValueRef;
 
-use super::fault::fault;
-use super::open::{locate, locate_early};
-use super::options::{Options, Role};
-use super::reader::{Reader, View};
-use super::rows::{Key, Rows};
-use super::source;
+use crate::fault::fault;
+use crate::open::{locate, locate_early};
+use crate::options::{Options, Role};
+use crate::page::{Page, bounds_of};
+use crate::reader::{Reader, View, blocking, no_table};
+use crate::rows::{Key, Rows};
+use crate::source;
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
 /// of percent.
@@ -75,20 +76,6 @@ impl SqliteStore {
             .await
         })
     }
-}
-
-/// Runs blocking work on the threads that the runtime has for it.
-pub(super) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match tokio::task::spawn_blocking(f).await {
-        Ok(result) => result,
-        Err(error) if error.is_cancelled() => Err(Error::stopped()),
-        Err(error) => Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error)),
-    }
-}
-
-pub(super) fn no_table(reader: &Reader) -> Error {
-    let file = reader.file().display();
-    Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
 }
 
 impl Store for SqliteStore {
@@ -150,54 +137,6 @@ impl Store for SqliteStore {
     }
 }
 
-pub(super) struct Page {
-    after: Option<Vec<u8>>,
-    from: Vec<u8>,
-    to: Vec<u8>,
-}
-
-impl Page {
-    fn new(range: &Range, after: &Position) -> Result<Self> {
-        let (from, to) = bounds_of(&range.name)?;
-        let after = match after {
-            Position::Start => None,
-            Position::At { at, .. } => Some(at.to_vec()),
-            Position::End => return Err(Error::bug("cannot scan table kv: the range was already read to its end")),
-        };
-        Ok(Self { after, from, to })
-    }
-
-    /// Describes the page that follows the key `after` in a scan of the whole table. `None` means the first page.
-    pub(super) fn starting_after(after: Option<Vec<u8>>) -> Self {
-        Self { after, from: Vec::new(), to: Vec::new() }
-    }
-
-    /// Reads the rows of the page, up to about `fill_bytes` bytes. Returns true if the range has no further rows.
-    pub(super) fn read(&self, view: &View<'_>, fill_bytes: usize) -> Result<(Rows, bool)> {
-        const ATTEMPT: &str = "scan table kv";
-        let (low, bound) = match &self.after {
-            Some(after) => ("key > ?1", after),
-            None => ("key >= ?1", &self.from),
-        };
-        let high = if self.to.is_empty() { "?2 = ''" } else { "key < ?2" };
-        let sql = format!(
-            "select key, modified, expires, value, {} from kv where {low} and {high} order by key",
-            view.revision
-        );
-        let failed = |error| fault(ATTEMPT, error);
-        let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
-        let mut found = statement.query((Key(bound), Key(&self.to))).map_err(failed)?;
-        let mut rows = Rows::default();
-        while let Some(row) = found.next().map_err(failed)? {
-            rows.add(ATTEMPT, row)?;
-            if rows.bytes() >= fill_bytes {
-                return Ok((rows, false));
-            }
-        }
-        Ok((rows, true))
-    }
-}
-
 fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
     const ATTEMPT: &str = "read rows of table kv";
     let failed = |error| fault(ATTEMPT, error);
@@ -241,9 +180,4 @@ fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
     samples.dedup();
     let parts = usize::try_from(parts).unwrap_or(1).min(samples.len());
     Ok((1..parts).filter_map(|part| samples.get(part * samples.len() / parts).cloned()).collect())
-}
-
-fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
-    // The error does not show the range's name, because the name contains keys.
-    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of table kv"))
 }

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, Fault, Result};
@@ -29,13 +29,14 @@ use rusqlite::types::{Null, ToSqlOutput};
 use rusqlite::{Connection, params};
 use tokio::sync::oneshot;
 
-use super::body::Body;
-use super::fault::fault;
-use super::options::Options;
-use super::rows::Key;
-use super::sink::connect;
-use super::watch::{FileId, file_id};
-use super::{record, time};
+use crate::body::Body;
+use crate::clock::now;
+use crate::fault::fault;
+use crate::open::connect;
+use crate::options::Options;
+use crate::rows::Key;
+use crate::watch::{FileId, file_id};
+use crate::{record, time};
 
 /// How long events are kept, here and by Teleport.
 const KEEP_EVENTS: Duration = Duration::from_secs(600);
@@ -328,12 +329,4 @@ fn clear(connection: &Connection, events: bool, created: &str, nanos: i64) -> ru
     }
     connection.execute("delete from kv", [])?;
     Ok(())
-}
-
-/// Returns the time of the wall clock, in nanoseconds since the Unix epoch.
-pub(super) fn now() -> i128 {
-    match SystemTime::now().duration_since(UNIX_EPOCH) {
-        Ok(since) => since.as_nanos().cast_signed(),
-        Err(before) => -before.duration().as_nanos().cast_signed(),
-    }
 }

@@ -9,7 +9,9 @@ use driftless_core::model::{Batch, Position, Steps, Table};
 use driftless_core::pool::Pool;
 use tokio::sync::mpsc;
 
-use super::offset::{self, Offset};
+use super::offset::{
+    Offset, {self},
+};
 use super::record;
 use crate::layout::Keys;
 

@@ -14,7 +14,9 @@ use std::time::Duration;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, Position};
 use driftless_core::pool::Pool;
-use driftless_core::telemetry::{self, names};
+use driftless_core::telemetry::{
+    names, {self},
+};
 use futures_util::future::BoxFuture;
 use metrics::gauge;
 use tokio::sync::{mpsc, oneshot};
@@ -25,7 +27,9 @@ use super::api::{Listing, Page, ReadError, Streams, lost};
 use super::fill::Filler;
 use super::head::{EmptyPages, PageTimes, PendingHead};
 use super::lineage::Lineage;
-use super::offset::{self, Offset};
+use super::offset::{
+    Offset, {self},
+};
 use super::open::{Opened, STALE, refuse_if_trimmed, stream_arn};
 use super::pages::{Answer, Pages};
 use super::schedule::{PageSize, Schedule};

@@ -29,8 +29,8 @@ mod pages;
 pub mod record;
 pub mod schedule;
 mod shared;
-pub(super) mod tail;
+pub(crate) mod tail;
 
-pub(super) use api::Streams;
-pub(super) use open::{followable, pin};
-pub(super) use shared::Shared;
+pub(crate) use api::Streams;
+pub(crate) use open::{followable, pin};
+pub(crate) use shared::Shared;

@@ -22,7 +22,9 @@ use tokio::time::sleep;
 
 use super::api::{Streams, lost};
 use super::lineage::{Lineage, Progress, leaves};
-use super::offset::{self, Offset};
+use super::offset::{
+    Offset, {self},
+};
 use crate::connect::Access;
 use crate::describe::{Described, present};
 use crate::layout::Keys;

@@ -9,7 +9,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Micros, Op};
 
 use super::offset::Offset;
-use crate::body::{self, Attributes, DEPTH};
+use crate::body::{
+    Attributes, DEPTH, {self},
+};
 use crate::layout::Keys;
 
 /// The bytes to reserve for an encoded item.

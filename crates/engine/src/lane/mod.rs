@@ -65,37 +65,37 @@ pub enum Action {
 
 /// The state of one lane.
 pub struct Lane {
-    pub(super) limits: Limits,
-    pub(super) converter: Arc<dyn Converter>,
+    pub(crate) limits: Limits,
+    pub(crate) converter: Arc<dyn Converter>,
     /// The checkpoint after all commits that were built, durable or not.
-    pub(super) reached: Checkpoint,
+    pub(crate) reached: Checkpoint,
     number: u64,
-    pub(super) queue: VecDeque<Work>,
+    pub(crate) queue: VecDeque<Work>,
     /// How many changes of the first share in `queue` are already taken.
-    pub(super) cursor: usize,
-    pub(super) coalescer: Coalescer,
+    pub(crate) cursor: usize,
+    pub(crate) coalescer: Coalescer,
     /// Positions for the next commit.
-    pub(super) upto: Checkpoint,
+    pub(crate) upto: Checkpoint,
     /// Since when the lane has held back the positions in `upto`, because it has no changes to commit.
     held_since: Option<Duration>,
-    pub(super) flush: bool,
+    pub(crate) flush: bool,
     /// Whether the sink has staged a part of an open source transaction. No commit can happen before the rest arrives.
-    pub(super) staged: bool,
+    pub(crate) staged: bool,
     /// Whether the collected changes end within a source transaction.
-    pub(super) mid_transaction: bool,
+    pub(crate) mid_transaction: bool,
     /// Why the next commit can take no more changes. `None` while it may still grow.
     cut: Option<Cut>,
     /// When the lane took the first share of the next commit.
     first_share_at: Option<Duration>,
     last_share_at: Duration,
     /// Number of changes taken for the next commit.
-    pub(super) taken: usize,
+    pub(crate) taken: usize,
     /// The latest time at which the source committed one of the taken changes.
-    pub(super) newest: Micros,
+    pub(crate) newest: Micros,
     /// For each partition with an open source transaction: the position at which its last share ended. The next share
     /// continues from there.
-    pub(super) open: BTreeMap<PartitionId, Position>,
-    pub(super) taken_seq: u64,
+    pub(crate) open: BTreeMap<PartitionId, Position>,
+    pub(crate) taken_seq: u64,
     in_flight: VecDeque<InFlight>,
     last_commit: Duration,
     scratch: Vec<u8>,

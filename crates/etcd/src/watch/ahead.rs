@@ -23,14 +23,11 @@ use tokio::time::Instant;
 
 use super::link::Link;
 use super::poll;
+use crate::options::AHEAD;
 use crate::read::Reader;
 
 /// The most revisions that etcd sends to a lagging watch in one batch.
 const SERVER_BATCH: i64 = 1_000;
-/// LIMIT: the most watches that read ahead at once. Each may buffer a full HTTP/2 flow-control window of events.
-const AHEAD: usize = 3;
-/// The most watches that are open on one connection. The connection's flow-control window must have room for them all.
-pub(crate) const WATCHES: u32 = AHEAD as u32 + 2;
 /// How long to wait before opening another read-ahead watch after one has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use driftless_core::model::Micros;
 use tokio::time::Instant;
 
-use crate::lease::LeaseEnd;
+use crate::connect::lease::LeaseEnd;
 
 /// LIMIT: leases that are tracked, some 150 bytes each. A queue holds the ids of further leases, up to the same number.
 /// Queued leases count as overdue.

@@ -20,12 +20,11 @@ pub mod health;
 mod link;
 mod refresh;
 mod shared;
-pub(super) mod tail;
+pub(crate) mod tail;
 
-pub(super) use ahead::WATCHES;
 use driftless_core::error::Result;
 use driftless_core::source::Fut;
-pub(super) use shared::Shared;
+pub(crate) use shared::Shared;
 
 const ATTEMPT: &str = "follow an etcd cluster";
 

@@ -17,7 +17,9 @@ use tokio::time::Instant;
 
 use super::due::LeaseSchedule;
 use super::poll;
-use crate::lease::{self, LeaseEnd, LeaseInfo};
+use crate::connect::lease::{
+    LeaseEnd, LeaseInfo, {self},
+};
 use crate::read::Reader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.

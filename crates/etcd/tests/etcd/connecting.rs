@@ -3,7 +3,9 @@
 use driftless_core::error::{Error, Fault};
 use driftless_core::source::Source as _;
 use driftless_etcd::{Cluster, Options, Role};
-use driftless_testkit::etcd::{self, Certificates, Etcd, PASSWORD, Proxy, Release, Setup, Weather};
+use driftless_testkit::etcd::{
+    Certificates, Etcd, PASSWORD, Proxy, Release, Setup, Weather, {self},
+};
 use driftless_testkit::until::{PATIENCE, until};
 
 use super::{get, options, raw, store};

@@ -6,7 +6,9 @@ use driftless_core::model::{Layout, StreamId};
 use driftless_etcd::body::Body;
 use driftless_etcd::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role};
 use driftless_testkit::conformance::Rig;
-use driftless_testkit::etcd::{self, Etcd};
+use driftless_testkit::etcd::{
+    Etcd, {self},
+};
 
 use super::options;
 

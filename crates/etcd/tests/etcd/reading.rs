@@ -7,7 +7,9 @@ use driftless_core::error::Fault;
 use driftless_core::model::{Batch, PartitionId, Position, Steps};
 use driftless_core::store::Store;
 use driftless_etcd::Options;
-use driftless_testkit::etcd::{self, Etcd, Release, Setup, Stored, base64};
+use driftless_testkit::etcd::{
+    Etcd, Release, Setup, Stored, base64, {self},
+};
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::PATIENCE;
 

@@ -7,7 +7,9 @@ use driftless_core::model::Checkpoint;
 use driftless_core::pool::Pool;
 use driftless_core::source::{Source, Tail};
 use driftless_etcd::{Cluster, EtcdSource};
-use driftless_testkit::etcd::{self, Etcd, Release, Setup};
+use driftless_testkit::etcd::{
+    Etcd, Release, Setup, {self},
+};
 use driftless_testkit::program;
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::until;

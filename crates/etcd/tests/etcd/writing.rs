@@ -11,7 +11,9 @@ use driftless_core::model::{
 use driftless_core::sink::{Sink, Writer};
 use driftless_etcd::body::Body;
 use driftless_etcd::{Cluster, EtcdSink, Options, Role};
-use driftless_testkit::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
+use driftless_testkit::etcd::{
+    Etcd, Proxy, Release, Setup, Weather, {self},
+};
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::{PATIENCE, until};
 

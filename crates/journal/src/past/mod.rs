@@ -33,7 +33,7 @@ pub use self::recovery_point::{Bound, RecoveryPoint, find_point};
 use self::span_reader::SpanReader;
 pub use self::span_reader::{Survey, survey};
 use self::tail::PastTail;
-use super::{Disk, Keys};
+use crate::{Disk, Keys};
 
 /// How fast the past is replayed.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -10,7 +10,9 @@ use driftless_core::model::{Batch, Checkpoint, Micros, Table};
 
 use super::{Span, instant, part};
 use crate::reader::{Fetched, Reader};
-use crate::records::{self, Note};
+use crate::records::{
+    Note, {self},
+};
 use crate::segment::segments;
 
 /// LIMIT: [`survey`] reads about this many bytes at a time.

@@ -69,7 +69,7 @@ pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
 use self::snapshot::Snapshotter;
-use super::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
+use crate::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
 
 /// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
 pub struct RelaySettings {

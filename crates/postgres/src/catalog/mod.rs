@@ -17,12 +17,12 @@ use driftless_core::model::Layout;
 pub use pattern::{Pattern, covers};
 use tokio_postgres::Client;
 
-use super::conn::errors::LOCKED;
-use super::conn::translate;
-use super::name::TableName;
-use super::options::Options;
-use super::shape::Shape;
-use super::{kvrow, sequence};
+use crate::conn::errors::LOCKED;
+use crate::conn::translate;
+use crate::name::TableName;
+use crate::options::Options;
+use crate::shape::Shape;
+use crate::{kvrow, sequence};
 
 /// Which tables of a database driftless replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]

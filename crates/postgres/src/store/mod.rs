@@ -42,10 +42,10 @@ use tables::missing;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use super::catalog::{self, Need, Refusal, Scope};
-use super::conn::{Endpoint, Session, translate};
-use super::shape::Shape;
-use super::{fingerprint, sequence};
+use crate::catalog::{self, Need, Refusal, Scope};
+use crate::conn::{Endpoint, Session, translate};
+use crate::shape::Shape;
+use crate::{fingerprint, sequence};
 
 /// LIMIT: sessions in a store's pool: one for each open COPY statement, and two for everything else. Each [`Run`] opens
 /// one more session, outside the pool.

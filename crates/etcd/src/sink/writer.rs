@@ -11,16 +11,18 @@ use driftless_core::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use tokio::task::JoinSet;
 
-use super::body::Body;
-use super::fault::{Cause, cause};
-use super::layout::Keys;
-use super::lease::wall;
-use super::ledger::{self, LaneNames};
-use super::limits::{TxnSize, stored};
-use super::read::ranges;
-use super::sink::Prefix;
-use super::txn::Folded;
-use super::{lease_repair, lock};
+use crate::body::Body;
+use crate::connect::lease::wall;
+use crate::fault::{Cause, cause};
+use crate::layout::Keys;
+use crate::ledger::{
+    LaneNames, {self},
+};
+use crate::limits::{TxnSize, stored};
+use crate::read::ranges;
+use crate::sink::Prefix;
+use crate::txn::Folded;
+use crate::{lease_repair, lock};
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
 /// for at least a second, so a few retries are enough.

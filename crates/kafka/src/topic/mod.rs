@@ -1,6 +1,9 @@
 //! The handles of a topic and of its Kafka cluster. All streams of a pipeline share them, and read the capture's newest
 //! state through them.
 
+pub(crate) mod group;
+pub(crate) mod reader;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,34 +16,38 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
-use super::client::{self, Connection, Context};
-use super::format::Format;
-use super::group::Group;
-use super::lock;
-use super::reader::Reader;
-use super::state::{self, State, TableId};
+use crate::client::{
+    Connection, Context, {self},
+};
+use crate::format::Format;
+use crate::lock;
+use crate::state::{
+    State, TableId, {self},
+};
+use crate::topic::group::Group;
+use crate::topic::reader::Reader;
 
 /// How long [`Topic::read`] caches an error. Without the cache, each stream would retry the read and time out in turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// The settings of a topic.
 #[derive(Debug)]
-pub(super) struct Options {
-    pub(super) connection: Connection,
-    pub(super) topic: String,
-    pub(super) layout: Layout,
-    pub(super) partitions: u16,
+pub(crate) struct Options {
+    pub(crate) connection: Connection,
+    pub(crate) topic: String,
+    pub(crate) layout: Layout,
+    pub(crate) partitions: u16,
     /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
-    pub(super) replication_factor: Option<i32>,
-    pub(super) format: Format,
-    pub(super) compression: &'static str,
+    pub(crate) replication_factor: Option<i32>,
+    pub(crate) format: Format,
+    pub(crate) compression: &'static str,
     /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
-    pub(super) group: Option<String>,
+    pub(crate) group: Option<String>,
 }
 
 /// Asks the brokers about topics. All methods block.
-pub(super) struct Cluster {
-    pub(super) connection: Connection,
+pub(crate) struct Cluster {
+    pub(crate) connection: Connection,
     /// The name of the consumer group, and the client for metadata requests. That client never reads records; otherwise
     /// a metadata request would have to wait for a fetch.
     probe: OnceLock<(String, BaseConsumer<Context>)>,
@@ -48,12 +55,12 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Returns the name of the consumer group.
-    pub(super) fn group(&self) -> String {
+    pub(crate) fn group(&self) -> String {
         self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
     }
 
     /// Describes an operation for an error message: `<verb> topic <topic> at <brokers>`.
-    pub(super) fn attempt(&self, verb: &str, topic: &str) -> String {
+    pub(crate) fn attempt(&self, verb: &str, topic: &str) -> String {
         format!("{verb} topic {topic} at {}", self.connection.brokers)
     }
 
@@ -70,7 +77,7 @@ impl Cluster {
     }
 
     /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
-    pub(super) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
+    pub(crate) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
         let metadata =
             self.ask(topic, |probe| probe.fetch_metadata(Some(topic), self.connection.timing.limits.broker))?;
         let found = metadata.topics().first();
@@ -82,7 +89,7 @@ impl Cluster {
     }
 
     /// Returns the first offset of a partition, and the offset before which all transactions have ended.
-    pub(super) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
+    pub(crate) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
         let limit = self.connection.timing.limits.broker;
         let (first, end) = self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, limit))?;
         if first < end {
@@ -108,16 +115,16 @@ impl Cluster {
 
 /// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
 #[derive(Clone, Default)]
-pub(super) struct Metadata {
+pub(crate) struct Metadata {
     /// The capture's state; `None` if no capture has claimed the topic.
-    pub(super) state: Option<Arc<State>>,
+    pub(crate) state: Option<Arc<State>>,
     /// All raw tables that records of the topic may belong to.
-    pub(super) tables: Arc<HashMap<TableId, Arc<Table>>>,
+    pub(crate) tables: Arc<HashMap<TableId, Arc<Table>>>,
 }
 
 impl Metadata {
     /// Returns the record of `stream`; `None` if `stream` does not write this topic.
-    pub(super) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
+    pub(crate) fn record(&self, stream: &StreamId) -> Result<Option<StreamRecord>> {
         self.state.as_ref().map_or(Ok(None), |state| state.record(stream))
     }
 }
@@ -132,11 +139,11 @@ struct StateReader {
 }
 
 /// A topic, with its clients and the cached state of its capture.
-pub(super) struct Topic {
-    pub(super) options: Options,
-    pub(super) cluster: Arc<Cluster>,
+pub(crate) struct Topic {
+    pub(crate) options: Options,
+    pub(crate) cluster: Arc<Cluster>,
     /// This process's membership in the consumer group, once a stream has joined.
-    pub(super) group: Mutex<Option<Arc<Group>>>,
+    pub(crate) group: Mutex<Option<Arc<Group>>>,
     reading: Mutex<StateReader>,
     cached: Mutex<Metadata>,
 }
@@ -149,12 +156,12 @@ impl std::fmt::Debug for Topic {
 
 impl Topic {
     /// Returns the periods, and the limits for an answer.
-    pub(super) fn timing(&self) -> &Timing {
+    pub(crate) fn timing(&self) -> &Timing {
         &self.options.connection.timing
     }
 
     /// Creates the handle of a topic. Connects to nothing.
-    pub(super) fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Self {
         let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
         Self { options, cluster, group: Mutex::default(), reading: Mutex::default(), cached: Mutex::default() }
     }
@@ -163,7 +170,7 @@ impl Topic {
     ///
     /// # Errors
     /// Config, for example if a certificate cannot be read.
-    pub(super) fn open(&self, pipeline: &str) -> Result<()> {
+    pub(crate) fn open(&self, pipeline: &str) -> Result<()> {
         if self.cluster.probe.get().is_none() {
             let Options { group, topic, connection, .. } = &self.options;
             let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
@@ -175,22 +182,22 @@ impl Topic {
     }
 
     /// Returns the name of the topic that holds the capture's state.
-    pub(super) fn state_topic(&self) -> String {
+    pub(crate) fn state_topic(&self) -> String {
         format!("{}.driftless", self.options.topic)
     }
 
     /// Describes an operation on this topic for an error message, see [`Cluster::attempt`].
-    pub(super) fn attempt(&self, verb: &str) -> String {
+    pub(crate) fn attempt(&self, verb: &str) -> String {
         self.cluster.attempt(verb, &self.options.topic)
     }
 
     /// Returns the result of the last successful [`Topic::read`].
-    pub(super) fn cached(&self) -> Metadata {
+    pub(crate) fn cached(&self) -> Metadata {
         lock(&self.cached).clone()
     }
 
     /// Runs `work`, which blocks, on a thread of its own.
-    pub(super) fn run<T: Send + 'static>(
+    pub(crate) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Self>) -> Result<T> + Send + 'static,
     ) -> Fut<'static, T> {
@@ -199,7 +206,7 @@ impl Topic {
     }
 
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
-    pub(super) fn read(&self) -> Result<Metadata> {
+    pub(crate) fn read(&self) -> Result<Metadata> {
         let asked = Instant::now();
         let mut reading = lock(&self.reading);
         if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
@@ -257,7 +264,7 @@ impl Topic {
 
     /// Returns the table with this id. If `metadata` lacks the table, refreshes `metadata` from the state topic.
     /// Blocks.
-    pub(super) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
+    pub(crate) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
         static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
         if id == 0 {
             return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));

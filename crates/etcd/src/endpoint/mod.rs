@@ -1,5 +1,7 @@
 //! Opens one side of a pipeline in etcd.
 
+pub(crate) mod settings;
+
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
@@ -10,10 +12,10 @@ use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
 use driftless_core::store::Store;
 
-use crate::settings::EtcdSettings;
+use crate::endpoint::settings::EtcdSettings;
 use crate::{BACKEND, Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check};
 
-pub(super) fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+pub(crate) fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
     let [src, dst] = [pipeline.source, pipeline.sink].map(settings_of::<EtcdSettings>);
     let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref()));
     let missing = || Error::config("cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`");

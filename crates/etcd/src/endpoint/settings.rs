@@ -117,7 +117,7 @@ impl Settings for EtcdSettings {
 
 impl EtcdSettings {
     /// Returns whether the two prefixes do not overlap, so that source and destination can share one cluster.
-    pub(super) fn is_apart(&self, other: &Self) -> bool {
+    pub(crate) fn is_apart(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
         let (ours, theirs) = (ours.or(theirs).unwrap_or_default(), theirs.or(ours).unwrap_or_default());
         !ours.starts_with(theirs) && !theirs.starts_with(ours)

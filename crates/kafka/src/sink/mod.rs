@@ -3,13 +3,17 @@
 //! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
 //! previous producer: Kafka ends its open transaction, and refuses its later transactions.
 
+mod writer;
+
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::columns::Columns;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::ledger::{self, Takeover};
+use driftless_core::ledger::{
+    Takeover, {self},
+};
 use driftless_core::model::{
     Backend, Claim, Finding, LaneRecord, Layout, Micros, Position, StreamId, StreamMark, StreamRecord, Table,
 };
@@ -17,12 +21,16 @@ use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 use tokio::runtime::Handle;
 
-use super::admin::{self, Admin};
-use super::index::Index;
-use super::lock;
-use super::state::{self, LogPosition, State, Stream, TableId};
-use super::topic::{Metadata, Topic};
-use super::writer::{KafkaWriter, Transactions};
+use crate::admin::{
+    Admin, {self},
+};
+use crate::index::Index;
+use crate::lock;
+use crate::sink::writer::{KafkaWriter, Transactions};
+use crate::state::{
+    LogPosition, State, Stream, TableId, {self},
+};
+use crate::topic::{Metadata, Topic};
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
 /// round trips.
@@ -30,20 +38,20 @@ const MAX_CHANGES: usize = 65_536;
 const MAX_BYTES: usize = 32 << 20;
 
 /// What the capture knows about its source. The sink, its store and its writer share it.
-pub(super) struct Catalog {
+pub(crate) struct Catalog {
     /// The backend of the source.
-    pub(super) backend: Backend,
-    pub(super) layout: Layout,
-    pub(super) columns: Arc<dyn Columns>,
+    pub(crate) backend: Backend,
+    pub(crate) layout: Layout,
+    pub(crate) columns: Arc<dyn Columns>,
     /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
-    pub(super) prepared: Mutex<Option<Vec<Arc<Table>>>>,
+    pub(crate) prepared: Mutex<Option<Vec<Arc<Table>>>>,
     /// The capture's lag, and the time up to which the topic is complete.
-    pub(super) progress: Mutex<Option<(Duration, Micros)>>,
+    pub(crate) progress: Mutex<Option<(Duration, Micros)>>,
 }
 
 impl Catalog {
     /// Returns the id of `table`.
-    pub(super) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
+    pub(crate) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
         match self.layout {
             Layout::Teleport => Ok(0),
             Layout::Raw => Ok(state::table_id(&table.name, &self.columns.describe(table)?.signature)),
@@ -52,18 +60,18 @@ impl Catalog {
 }
 
 /// Returns the value of [`State::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
-pub(super) fn contents(layout: Layout, backend: Backend) -> String {
+pub(crate) fn contents(layout: Layout, backend: Backend) -> String {
     if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
 }
 
 /// A topic that receives a stream.
 #[derive(Clone)]
-pub(super) struct KafkaSink {
-    pub(super) topic: Arc<Topic>,
-    pub(super) index: Arc<Index>,
-    pub(super) catalog: Arc<Catalog>,
+pub(crate) struct KafkaSink {
+    pub(crate) topic: Arc<Topic>,
+    pub(crate) index: Arc<Index>,
+    pub(crate) catalog: Arc<Catalog>,
     /// Memory budget of the pipeline, in bytes.
-    pub(super) memory: usize,
+    pub(crate) memory: usize,
 }
 
 impl KafkaSink {

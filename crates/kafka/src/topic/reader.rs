@@ -18,9 +18,11 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
-use super::client::{self, Context};
-use super::format::{C_HEADER, Header};
-use super::topic::Cluster;
+use crate::client::{
+    Context, {self},
+};
+use crate::format::{C_HEADER, Header};
+use crate::topic::Cluster;
 
 /// How long one step of [`Reader::read_to`] waits for a record.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
@@ -28,11 +30,11 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 
 /// A partition, and an offset in it.
-pub(super) type Target = (i32, i64);
+pub(crate) type Target = (i32, i64);
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// The reader has delivered a record to the callback.
     Record,
     /// No record has arrived, and the reader has passed all targets.
@@ -50,7 +52,7 @@ struct Cursor {
 }
 
 /// Reads some partitions of one topic.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     cluster: Arc<Cluster>,
     topic: String,
     prefetch: usize,
@@ -63,7 +65,7 @@ pub(super) struct Reader {
 impl Reader {
     /// Opens the partitions of `topic` at the offsets `from`. If Kafka has deleted such an offset, the reader starts at
     /// the partition's oldest record. `prefetch` is the number of bytes to read ahead.
-    pub(super) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
+    pub(crate) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
         let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for &(partition, next) in from {
             let (first, end_at_open) = cluster.offsets(topic, partition)?;
@@ -89,12 +91,12 @@ impl Reader {
     }
 
     /// Returns whether the reader has passed all offsets before the `targets`.
-    pub(super) fn has_passed(&self, targets: &[Target]) -> bool {
+    pub(crate) fn has_passed(&self, targets: &[Target]) -> bool {
         targets.iter().all(|(partition, offset)| self.cursors.get(partition).is_none_or(|at| at.next >= *offset))
     }
 
     /// Passes records to `each` until the reader has passed the `targets`.
-    pub(super) fn read_to(
+    pub(crate) fn read_to(
         &mut self,
         targets: &[Target],
         mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
@@ -110,7 +112,7 @@ impl Reader {
     ///
     /// # Errors
     /// Any error of `each`, with the record's offset. Transient, if the reader cannot get to a target.
-    pub(super) fn step(
+    pub(crate) fn step(
         &mut self,
         wait: Duration,
         targets: &[Target],
@@ -178,7 +180,7 @@ impl Reader {
 
 /// Returns driftless' header of `record`; `None` if another program has written the record.
 #[allow(unsafe_code)] // The safe functions of rdkafka panic if the name of a header is not UTF-8.
-pub(super) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Header<'r>>> {
+pub(crate) fn header<'r>(record: &'r BorrowedMessage<'_>) -> Result<Option<Header<'r>>> {
     let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
     // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
     let found = unsafe {

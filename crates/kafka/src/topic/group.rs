@@ -13,9 +13,11 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
 
-use super::client::{self, Context};
-use super::lock;
-use super::topic::Topic;
+use crate::client::{
+    Context, {self},
+};
+use crate::lock;
+use crate::topic::Topic;
 
 /// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
 /// rebalance with its next heartbeat.
@@ -27,7 +29,7 @@ const PROPERTIES: &[(&str, &str)] = &[
 ];
 
 /// A member of a consumer group.
-pub(super) struct Group {
+pub(crate) struct Group {
     /// The assignment of each partition.
     assignments: Vec<watch::Sender<Assignment>>,
     /// The applied offsets that the group does not know yet, by partition.
@@ -71,7 +73,7 @@ fn has(list: &TopicPartitionList, index: usize) -> bool {
 
 impl Group {
     /// Joins the group of `topic`, on a thread that runs until [`Group::leave`].
-    pub(super) fn join(topic: &Topic) -> Result<Arc<Self>> {
+    pub(crate) fn join(topic: &Topic) -> Result<Arc<Self>> {
         let (name, options) = (topic.cluster.group(), &topic.options);
         let attempt = format!("join consumer group {name} at {}", options.connection.brokers);
         let waits = || watch::Sender::new(Assignment::Unknown(format!("waiting for consumer group {name}")));
@@ -138,17 +140,17 @@ impl Group {
     }
 
     /// Returns the assignment of a partition.
-    pub(super) fn assignment(&self, index: u16) -> watch::Receiver<Assignment> {
+    pub(crate) fn assignment(&self, index: u16) -> watch::Receiver<Assignment> {
         self.assignments[usize::from(index)].subscribe()
     }
 
     /// Notes that the destination has all records of a partition before `offset`.
-    pub(super) fn applied(&self, index: u16, offset: i64) {
+    pub(crate) fn applied(&self, index: u16, offset: i64) {
         lock(&self.applied).insert(index, offset);
     }
 
     /// Leaves the group.
-    pub(super) async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         self.assign(|_, _| Some(Assignment::Left));
         drop(
             tokio::time::timeout(self.timing.limits.leave, self.has_left.subscribe().wait_for(|has_left| *has_left))

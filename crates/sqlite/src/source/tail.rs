@@ -14,8 +14,8 @@ use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::mpsc;
 
-use super::follow::Feed;
-use super::source::Shared;
+use crate::source::Shared;
+use crate::source::follow::Feed;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
 pub struct SqliteTail {
@@ -29,7 +29,7 @@ pub struct SqliteTail {
 }
 
 impl SqliteTail {
-    pub(super) fn start(feed: Box<dyn Feed>, shared: Shared, pool: &Pool) -> Result<Self> {
+    pub(crate) fn start(feed: Box<dyn Feed>, shared: Shared, pool: &Pool) -> Result<Self> {
         let (empty, asks) = crossbeam_channel::bounded(1);
         let (answers, filled) = mpsc::channel(1);
         let stop = Arc::new(AtomicBool::new(false));

@@ -7,6 +7,8 @@
 //! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] sends any
 //! other request only once, and its caller decides what a lost answer means.
 
+pub(crate) mod lease;
+
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -19,12 +21,12 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use super::fault::{Cause, cause, fault, timed_out};
-use super::layout::Keys;
-use super::lease::LeaseCache;
-use super::options::Options;
-use super::version::{OLDEST, STATUS_ROOT_ONLY, Version};
-use super::{lock, tls};
+use crate::connect::lease::LeaseCache;
+use crate::fault::{Cause, cause, fault, timed_out};
+use crate::layout::Keys;
+use crate::options::Options;
+use crate::version::{OLDEST, STATUS_ROOT_ONLY, Version};
+use crate::{lock, tls};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub const MAX_ANSWER: usize = 32 << 20;
@@ -105,13 +107,13 @@ impl Connection {
     }
 
     /// Sends a transaction to this member.
-    pub(super) fn txn(self, txn: Txn) -> impl Future<Output = Reply<TxnResponse>> {
+    pub(crate) fn txn(self, txn: Txn) -> impl Future<Output = Reply<TxnResponse>> {
         let mut kv = self.kv;
         async move { kv.txn(txn).await }
     }
 
     /// Reads a key or a range of keys from this member.
-    pub(super) fn get(self, key: Vec<u8>, options: GetOptions) -> impl Future<Output = Reply<GetResponse>> {
+    pub(crate) fn get(self, key: Vec<u8>, options: GetOptions) -> impl Future<Output = Reply<GetResponse>> {
         let mut kv = self.kv;
         async move { kv.get(key, Some(options)).await }
     }
@@ -130,7 +132,7 @@ impl Cluster {
     }
 
     /// Returns the cached answers about the cluster's leases.
-    pub(super) fn cache(&self) -> &LeaseCache {
+    pub(crate) fn cache(&self) -> &LeaseCache {
         &self.0.leases
     }
 
@@ -232,7 +234,7 @@ impl Cluster {
     }
 
     /// Runs a conditional transaction once, without a retry. Returns `None` if its conditions did not hold.
-    pub(super) async fn write(&self, attempt: &str, txn: Txn) -> Result<Option<TxnResponse>> {
+    pub(crate) async fn write(&self, attempt: &str, txn: Txn) -> Result<Option<TxnResponse>> {
         let answer = self.once(attempt, |live| live.txn(txn)).await?.map_err(|error| self.fault(attempt, &error))?;
         Ok(answer.succeeded().then_some(answer))
     }

@@ -5,12 +5,13 @@
 //! between two requests: the end of a shard, an item that has expired, a record that is too old. They happen in the
 //! order of their times, before the second request is handled.
 
+mod calls;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use crate::calls;
 use crate::error::{Error, ErrorKind, Result};
 use crate::faults::{Fault, Script, Window};
 use crate::input::Input;

@@ -23,16 +23,16 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op, Position, Steps, Table};
 
-use super::follow::Feed;
-use super::lock;
-use super::log::{LogPosition, SeenEnd};
-use super::options::Options;
-use super::reader::Reader;
-use super::rows::Rows;
-use super::source::{Shared, partition};
-use super::store::Page;
-use super::watch::{FileId, Signature};
-use super::writer::now;
+use crate::clock::now;
+use crate::lock;
+use crate::log::{LogPosition, SeenEnd};
+use crate::options::Options;
+use crate::page::Page;
+use crate::reader::Reader;
+use crate::rows::Rows;
+use crate::source::follow::Feed;
+use crate::source::{Shared, partition};
+use crate::watch::{FileId, Signature};
 
 /// LIMIT: the maximum number of items in a backend without a log. Each item takes about 150 bytes of memory.
 const MAX_KEYS: usize = 2_000_000;
@@ -42,13 +42,13 @@ const PAGE: usize = 1 << 18;
 const UNSEEN: u64 = 0;
 
 /// The keys of the table, each with the digest of its row. Shared with the other readers of the table.
-pub(super) type Keys = Mutex<BTreeMap<Vec<u8>, u64>>;
+pub(crate) type Keys = Mutex<BTreeMap<Vec<u8>, u64>>;
 
 /// Fails if a backend without events has too many items: all of its keys are kept in memory.
 ///
 /// # Errors
 /// Config.
-pub(super) fn check_item_count(items: usize) -> Result<()> {
+pub(crate) fn check_item_count(items: usize) -> Result<()> {
     if items <= MAX_KEYS {
         return Ok(());
     }
@@ -60,7 +60,7 @@ pub(super) fn check_item_count(items: usize) -> Result<()> {
 
 /// Adds the keys of `rows` to the digests, after a first copy or a repair has read these rows. Returns true if any key
 /// was new: the tail must then scan the table again.
-pub(super) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
+pub(crate) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
     let (mut keys, mut added) = (lock(keys), false);
     for (key, _) in rows.iter() {
         if !keys.contains_key(key) {
@@ -73,16 +73,16 @@ pub(super) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
 
 /// The result of the last scan (pass) of the table: a digest for each row.
 #[derive(Default)]
-pub(super) struct Digests {
-    pub(super) keys: Arc<Keys>,
-    pub(super) pass: u64,
+pub(crate) struct Digests {
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) pass: u64,
     /// The file's signature, which changes with each commit. `None` if a commit may have happened during the pass.
-    pub(super) signature: Option<Signature>,
+    pub(crate) signature: Option<Signature>,
 }
 
 impl Digests {
     /// Reads the whole table once, as pass number `pass`, and returns the digests of its rows.
-    pub(super) fn take(reader: &Reader, pass: u64) -> Result<Self> {
+    pub(crate) fn take(reader: &Reader, pass: u64) -> Result<Self> {
         let mut digests = Self { pass, ..Self::default() };
         let before = reader.signature()?;
         let mut after = None;
@@ -161,7 +161,7 @@ struct Pass {
 }
 
 /// Follows the table for one tail of a backend without a log.
-pub(super) struct Differ {
+pub(crate) struct Differ {
     reader: Reader,
     shared: Shared,
     table: Arc<Table>,
@@ -180,7 +180,7 @@ pub(super) struct Differ {
 }
 
 impl Differ {
-    pub(super) fn new(
+    pub(crate) fn new(
         options: &Options,
         shared: Shared,
         file: FileId,

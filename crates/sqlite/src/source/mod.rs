@@ -9,6 +9,10 @@
 //! "Without a log" means that Teleport runs with `events_off`. Then the tail compares the whole table in passes: see
 //! `differ`.
 
+pub(crate) mod differ;
+mod follow;
+mod tail;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
@@ -18,50 +22,49 @@ use driftless_core::model::{Checkpoint, PartitionId, Position};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 
-use super::differ::{Differ, Digests, Keys, add_keys};
-use super::follow::{Feed, Follower};
-use super::log::{LogPosition, SeenEnd, Verdict, judge};
-use super::open::locate_early;
-use super::options::{Options, Role};
-use super::reader::Reader;
-use super::rows::Rows;
-use super::store::{blocking, no_table};
-use super::tail::SqliteTail;
-use super::watch::{FileId, Signature};
-use super::writer::now;
-use super::{events, lock};
+use crate::clock::now;
+use crate::log::{LogPosition, SeenEnd, Verdict, judge};
+use crate::open::locate_early;
+use crate::options::{Options, Role};
+use crate::reader::{Reader, blocking, no_table};
+use crate::rows::Rows;
+use crate::source::differ::{Differ, Digests, Keys, add_keys};
+use crate::source::follow::{Feed, Follower};
+use crate::source::tail::SqliteTail;
+use crate::watch::{FileId, Signature};
+use crate::{events, lock};
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
-pub(super) struct SourceState {
-    pub(super) generation: u64,
+pub(crate) struct SourceState {
+    pub(crate) generation: u64,
     /// Whether a position was lost. If so, the next call of `pin` starts a new generation of the log.
-    pub(super) lost: bool,
+    pub(crate) lost: bool,
     /// The tail's position, and when the tail last saw the log end at this position. `None` while no tail is open.
-    pub(super) cursor: Option<(LogPosition, Option<Instant>)>,
+    pub(crate) cursor: Option<(LogPosition, Option<Instant>)>,
     /// The cached head. It is valid until the file's signature changes.
     head: Option<(Signature, Checkpoint)>,
     /// With `events_off`: the row digests from the last scan of the table. Kept here while no tail is open.
-    pub(super) digests: Option<Digests>,
+    pub(crate) digests: Option<Digests>,
     /// With `events_off`: the row digests that the open tail compares the table with.
     followed: Weak<Keys>,
     /// With `events_off`: whether a first copy or a repair has read keys that the tail has not seen yet. Then the tail
     /// must scan the table again, even if nothing was committed.
-    pub(super) needs_pass: bool,
+    pub(crate) needs_pass: bool,
     /// With `events_off`: the number of the newest scan (pass).
-    pub(super) started: u64,
+    pub(crate) started: u64,
     /// With `events_off`: the highest scan number that `head` has returned. The tail must complete that scan.
-    pub(super) requested: u64,
+    pub(crate) requested: u64,
     /// With `events_off`: the file's signature at the last scan, and that scan's number. The scan is up to date until
     /// the signature changes.
-    pub(super) settled: Option<(Signature, u64)>,
+    pub(crate) settled: Option<(Signature, u64)>,
 }
 
 #[derive(Clone)]
-pub(super) struct Shared(Arc<Mutex<SourceState>>);
+pub(crate) struct Shared(Arc<Mutex<SourceState>>);
 
 impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, SourceState> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, SourceState> {
         lock(&self.0)
     }
 
@@ -90,7 +93,7 @@ impl Shared {
     }
 
     /// Notes that the position was lost, and returns the error for it. `why`: the reason.
-    pub(super) fn position_lost(&self, why: &str) -> Error {
+    pub(crate) fn position_lost(&self, why: &str) -> Error {
         let mut state = self.lock();
         state.lost = true;
         state.cursor = None;
@@ -114,7 +117,7 @@ fn without_log() -> MutexGuard<'static, Vec<WithoutLog>> {
 
 /// Tells every source that follows `file` with `events_off` that a store has read `rows`. These rows may now be in the
 /// destination, so each tail must notice if they are deleted.
-pub(super) fn report_read(file: &Path, rows: &Rows) {
+pub(crate) fn report_read(file: &Path, rows: &Rows) {
     let same = |(of, source): &WithoutLog| source.upgrade().filter(|_| of == file);
     let sources: Vec<_> = without_log().iter().filter_map(same).collect();
     sources.into_iter().for_each(|source| Shared(source).report_read(rows));
@@ -141,7 +144,7 @@ impl SqliteSource {
     }
 }
 
-pub(super) fn partition(file: FileId, generation: u64) -> PartitionId {
+pub(crate) fn partition(file: FileId, generation: u64) -> PartitionId {
     PartitionId::new(format!("sqlite/{file}/{generation}"))
 }
 

@@ -15,13 +15,15 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, PartitionId, Position, Steps, Table};
 
-use super::events::{self, Page};
-use super::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
-use super::options::Options;
-use super::reader::{Reader, View};
-use super::source::{Shared, partition};
-use super::watch::{FileId, Signature};
-use super::writer::now;
+use crate::clock::now;
+use crate::events::{
+    Page, {self},
+};
+use crate::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
+use crate::options::Options;
+use crate::reader::{Reader, View};
+use crate::source::{Shared, partition};
+use crate::watch::{FileId, Signature};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
 /// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
@@ -32,7 +34,7 @@ const RETRY_FOR: Duration = Duration::from_secs(10);
 const LOCK_WAIT: Duration = Duration::from_millis(50);
 
 /// Produces the batches of a tail, on the tail's thread.
-pub(super) trait Feed: Send {
+pub(crate) trait Feed: Send {
     /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
     fn step(&mut self, batch: &mut Batch) -> Result<bool>;
 
@@ -62,7 +64,7 @@ pub(super) trait Feed: Send {
 }
 
 /// Follows the log for one tail.
-pub(super) struct Follower {
+pub(crate) struct Follower {
     reader: Reader,
     shared: Shared,
     table: Arc<Table>,
@@ -88,7 +90,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(
+    pub(crate) fn new(
         options: &Options,
         shared: Shared,
         file: FileId,
@@ -124,7 +126,7 @@ impl Follower {
 
     /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
     /// Fails if a change may be missing.
-    pub(super) fn check_position(&self, reader: &Reader) -> Result<()> {
+    pub(crate) fn check_position(&self, reader: &Reader) -> Result<()> {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
         if let Verdict::Lost(why) = verdict {
             return Err(self.shared.position_lost(why));

@@ -1,10 +1,14 @@
 //! Opens a side of a pipeline that is a topic.
 
+pub(crate) mod settings;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::convert::columns::ItemColumns;
-use driftless_core::endpoint::{self, Endpoint, Extension, PipelineOptions, Side};
+use driftless_core::endpoint::{
+    Endpoint, Extension, PipelineOptions, Side, {self},
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Assignment, Finding, Layout, Micros, Slice};
 use driftless_core::source::Fut;
@@ -12,16 +16,19 @@ use driftless_core::store::Store;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::group::Group;
-use super::index::Index;
-use super::settings::KafkaSettings;
-use super::sink::{self, Catalog, KafkaSink};
-use super::source::{KafkaSource, Partition};
-use super::store::{Heartbeats, KafkaStore, Role};
-use super::topic::Topic;
-use super::{BACKEND, admin, convert, lock};
+use crate::endpoint::settings::KafkaSettings;
+use crate::index::Index;
+use crate::partition::Partition;
+use crate::sink::{
+    Catalog, KafkaSink, {self},
+};
+use crate::source::KafkaSource;
+use crate::store::{Heartbeats, KafkaStore, Role};
+use crate::topic::Topic;
+use crate::topic::group::Group;
+use crate::{BACKEND, admin, convert, lock};
 
-pub(super) fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+pub(crate) fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.

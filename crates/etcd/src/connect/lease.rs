@@ -16,11 +16,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Micros;
 use etcd_client::LeaseTimeToLiveOptions;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{
+    StreamExt as _, TryStreamExt as _, {self},
+};
 use tokio::time::{Instant, sleep};
 
-use super::connect::Cluster;
-use super::lock;
+use crate::connect::Cluster;
+use crate::lock;
 
 /// How long [`Leases::ends_within`] waits before it retries a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -32,14 +34,14 @@ const GOOD_FOR: Duration = Duration::from_secs(30);
 /// LIMIT: cached leases, some 60 bytes each. When the cache is full, stale answers are dropped; if that is not enough,
 /// all are.
 const MAX_CACHED: usize = 100_000;
-pub(super) const SECOND: Micros = 1_000_000;
+pub(crate) const SECOND: Micros = 1_000_000;
 
 /// Reads when the leases of one cluster end.
 #[derive(Clone)]
 pub struct Leases(Cluster);
 
 /// The cached answers about one cluster's leases, shared by all users of the connection.
-pub(super) struct LeaseCache {
+pub(crate) struct LeaseCache {
     limiter: Mutex<RateLimiter>,
     known: Mutex<HashMap<i64, Cached>>,
     /// The highest Raft term seen in an etcd response. Each election begins a new term.
@@ -47,12 +49,12 @@ pub(super) struct LeaseCache {
 }
 
 impl LeaseCache {
-    pub(super) fn new(budget: u32) -> Self {
+    pub(crate) fn new(budget: u32) -> Self {
         Self { limiter: Mutex::new(RateLimiter::new(budget)), known: Mutex::default(), term: AtomicU64::new(0) }
     }
 
     /// Drops all cached answers.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         lock(&self.known).clear();
     }
 }
@@ -169,7 +171,7 @@ impl Leases {
 
 /// Returns how many whole seconds a lease has left, or -1 if it does not exist. `ttl`: the seconds that etcd reported.
 /// The result is capped at `granted`, the lease's full TTL, because a new leader may at first report more.
-pub(super) fn left(ttl: i64, granted: i64) -> i64 {
+pub(crate) fn left(ttl: i64, granted: i64) -> i64 {
     if ttl < 0 { -1 } else { ttl.min(granted) }
 }
 
@@ -181,7 +183,7 @@ fn end(now: Micros, left: i64) -> Micros {
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
-pub(super) fn imminent_end() -> Result<Micros> {
+pub(crate) fn imminent_end() -> Result<Micros> {
     wall().map(|now| end(now, 0))
 }
 
@@ -206,7 +208,7 @@ fn good_for(left: i64) -> Duration {
 }
 
 /// Returns the time of the wall clock.
-pub(super) fn wall() -> Result<Micros> {
+pub(crate) fn wall() -> Result<Micros> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).ok();
     let micros = since.and_then(|since| Micros::try_from(since.as_micros()).ok());
     micros.ok_or_else(|| Error::config("cannot use this machine's clock: it shows a time before 1970; correct it"))

@@ -10,10 +10,10 @@ use driftless_core::model::{Backend, Layout, Slice, is_loopback};
 use driftless_core::yaml::{Secret, Section};
 use serde_json::Value;
 
-use super::client::Connection;
-use super::format::Format;
-use super::topic::{Options, Topic};
-use super::{BACKEND, endpoint};
+use crate::client::Connection;
+use crate::format::Format;
+use crate::topic::{Options, Topic};
+use crate::{BACKEND, endpoint};
 
 /// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
 const MAX_PARTITIONS: i64 = 64;
@@ -23,13 +23,13 @@ const MAX_TOPIC: usize = 239;
 /// The settings of one side. An applier has one `KafkaSettings` for each partition (slice) of the topic. They all
 /// share one [`Topic`] and its connections.
 #[derive(Debug)]
-pub(super) struct KafkaSettings {
-    pub(super) topic: Arc<Topic>,
+pub(crate) struct KafkaSettings {
+    pub(crate) topic: Arc<Topic>,
     /// The partition that this side reads; `None` for the whole topic.
-    pub(super) slice: Option<Slice>,
+    pub(crate) slice: Option<Slice>,
 }
 
-pub(super) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     let topic = keys.required("topic", "the name of the topic, such as teleport.backend")?;
     if !is_name(&topic) || topic.len() > MAX_TOPIC || topic.ends_with(".driftless") {
         let what = format!("must have 1 to {MAX_TOPIC} letters, digits, `_`, `-` or `.`, and not end in `.driftless`");

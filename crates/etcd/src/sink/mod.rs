@@ -5,6 +5,8 @@
 //! data and positions in one transaction; [`super::ledger`] describes the conditions of that transaction. If a source
 //! transaction is larger than the cluster accepts, several commits write it, each with its position.
 
+mod writer;
+
 use std::sync::Arc;
 
 use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
@@ -15,25 +17,27 @@ use driftless_core::model::{Checkpoint, Claim, Layout, StreamId, Table};
 use driftless_core::sink::Limits;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
-use super::connect::Cluster;
-use super::grant::Grants;
-use super::layout::Keys;
-use super::lease_repair::RepairedTerm;
-use super::ledger::{self, Lane, LaneNames, Names, Own, SLOTS, Stream};
-use super::limits::{MeasuredLimits, limits};
-use super::read::ranges;
-use super::writer::EtcdLane;
+use crate::connect::Cluster;
+use crate::grant::Grants;
+use crate::layout::Keys;
+use crate::lease_repair::RepairedTerm;
+use crate::ledger::{
+    Lane, LaneNames, Names, Own, SLOTS, Stream, {self},
+};
+use crate::limits::{MeasuredLimits, limits};
+use crate::read::ranges;
+use crate::sink::writer::EtcdLane;
 
 /// The control side of a destination: one prefix of a cluster.
 pub type EtcdSink = ConditionalSink<Prefix>;
 
 /// One prefix of a cluster, and what the writers of all its lanes share.
 pub struct Prefix {
-    pub(super) cluster: Cluster,
-    pub(super) keys: Keys,
-    pub(super) grants: Grants,
-    pub(super) measured: MeasuredLimits,
-    pub(super) repaired: RepairedTerm,
+    pub(crate) cluster: Cluster,
+    pub(crate) keys: Keys,
+    pub(crate) grants: Grants,
+    pub(crate) measured: MeasuredLimits,
+    pub(crate) repaired: RepairedTerm,
 }
 
 impl From<&Cluster> for Prefix {

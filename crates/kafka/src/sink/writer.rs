@@ -23,15 +23,21 @@ use driftless_core::source::Fut;
 use foldhash::HashMap;
 use rdkafka::Message as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::message::{self, DeliveryResult, OwnedHeaders};
+use rdkafka::message::{
+    DeliveryResult, OwnedHeaders, {self},
+};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
 
-use super::client::{self, Context};
-use super::format::{Effect, Encoder, Format, HEADER, Header};
-use super::sink::KafkaSink;
-use super::state::{self, State, TableId};
-use super::topic::Topic;
-use super::{admin, convert, lock};
+use crate::client::{
+    Context, {self},
+};
+use crate::format::{Effect, Encoder, Format, HEADER, Header};
+use crate::sink::KafkaSink;
+use crate::state::{
+    State, TableId, {self},
+};
+use crate::topic::Topic;
+use crate::{admin, convert, lock};
 
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -65,7 +71,7 @@ impl ProducerContext for Context<Answers> {
 }
 
 /// The producer that owns the `transactional.id` of a topic. All methods block.
-pub(super) struct Transactions {
+pub(crate) struct Transactions {
     topic: Arc<Topic>,
     producer: BaseProducer<Context<Answers>>,
     /// The topic's `max.message.bytes`.
@@ -74,7 +80,7 @@ pub(super) struct Transactions {
 
 impl Transactions {
     /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
-    pub(super) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<Self> {
+    pub(crate) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<Self> {
         let options = &topic.options;
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
@@ -102,7 +108,7 @@ impl Transactions {
     }
 
     /// Writes `state` in a transaction of its own.
-    pub(super) fn write_state(&self, state: &State) -> Result<()> {
+    pub(crate) fn write_state(&self, state: &State) -> Result<()> {
         self.producer.begin_transaction().map_err(|error| self.fault(&error))?;
         self.commit(state)
     }
@@ -413,10 +419,10 @@ fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
 }
 
 /// Runs the commits of a [`Lane`] on threads of their own.
-pub(super) struct KafkaWriter(Arc<Mutex<Lane>>);
+pub(crate) struct KafkaWriter(Arc<Mutex<Lane>>);
 
 impl KafkaWriter {
-    pub(super) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
+    pub(crate) fn new(sink: KafkaSink, transactions: Transactions, state: State, record: LaneRecord) -> Self {
         let (encoders, new_tables, buffers, inspected, restart) = Default::default();
         let lane = Lane { sink, transactions, state, record, encoders, new_tables, buffers, inspected, restart };
         Self(Arc::new(Mutex::new(lane)))

@@ -1,0 +1,65 @@
+//! One partition of a topic, as its source and its store share it.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Checkpoint;
+use rdkafka::Message as _;
+
+use crate::admin;
+use crate::state::State;
+use crate::topic::Topic;
+
+/// One partition of a topic. All methods block.
+pub(crate) struct Partition {
+    pub(crate) topic: Arc<Topic>,
+    pub(crate) index: u16,
+    /// What the topic must hold for this destination, such as `teleport`; see [`State::contents`].
+    pub(crate) contents: String,
+}
+
+impl Partition {
+    /// Reads the capture's state.
+    ///
+    /// # Errors
+    /// Transient, if no capture has begun. Config, if the topic does not match the configuration.
+    pub(crate) fn state(&self) -> Result<Arc<State>> {
+        let Some(state) = self.topic.read()?.state else {
+            let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
+            return Err(Error::transient(what).during(self.topic.attempt("apply")));
+        };
+        admin::refuse_other_partitions(&self.topic, &state)?;
+        if state.contents != self.contents {
+            let what = format!(
+                "it holds `{}`, but this pipeline needs `{}`; set the same `layout` as in the capture; with `raw`, \
+                 `dst` must also have the type of the capture's source",
+                state.contents, self.contents
+            );
+            return Err(Error::config(what).during(self.topic.attempt("apply")));
+        }
+        Ok(state)
+    }
+
+    /// Reads the capture's state, and fails unless the partition has every row. A copy of an incomplete partition would
+    /// remove the missing rows from the destination.
+    pub(crate) fn complete_state(&self) -> Result<Arc<State>> {
+        let state = self.state()?;
+        self.refuse_incomplete(&state).map(|()| state)
+    }
+
+    /// Fails if the capture is still copying, or if the partition has lost records.
+    pub(crate) fn refuse_incomplete(&self, state: &State) -> Result<()> {
+        let topic = &self.topic;
+        let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
+        let why = match state.is_whole {
+            true if first <= state.starts[usize::from(self.index)] => return Ok(()),
+            true => "the topic has lost records; driftless waits until the capture has written them again",
+            false => "its capture has not finished copying the source; driftless waits for that",
+        };
+        Err(Error::transient(why).during(topic.attempt("apply")))
+    }
+
+    pub(crate) fn end(&self, state: &State) -> Checkpoint {
+        [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
+    }
+}
