@@ -38,11 +38,10 @@ Examples:
       --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
 /// Each feature, and whether this build has it.
-const FEATURES: [(&str, bool); 7] = [
+const FEATURES: [(&str, bool); 6] = [
     ("buckets", cfg!(feature = "buckets")),
     ("dynamodb", cfg!(feature = "dynamodb")),
     ("etcd", cfg!(feature = "etcd")),
-    ("journal", cfg!(feature = "journal")),
     ("kafka", cfg!(feature = "kafka")),
     ("postgresql", cfg!(feature = "postgresql")),
     ("sqlite", cfg!(feature = "sqlite")),

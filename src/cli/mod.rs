@@ -11,12 +11,10 @@ mod failover;
 mod history;
 pub mod http;
 mod init;
-#[cfg(feature = "journal")]
 mod journal;
 mod listen;
 mod manual;
 mod page;
-#[cfg(feature = "journal")]
 mod past;
 pub mod print;
 pub mod progress;
@@ -125,28 +123,19 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Run(options) => block_on(work::run(to_write(options)?, options, printer)),
         Command::Clone(options) => block_on(work::clone(to_write(options)?, options, printer)),
-        #[cfg(feature = "journal")]
         Command::Replay(options) => {
             let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
             block_on(past::replay(config, options, printer))
         }
-        #[cfg(feature = "journal")]
         Command::Restore(options) => {
             let config = require_rows(load_to_write(&options.target, options.overwrite, false)?)?;
             block_on(past::restore(config, options, printer))
-        }
-        #[cfg(not(feature = "journal"))]
-        Command::Replay(_) | Command::Restore(_) => {
-            Err(Error::config("cannot restore or replay: this build of driftless lacks the feature `journal`"))
         }
         Command::Verify(options) => {
             let config = load_to_write(&options.target, options.overwrite, options.replace_copy)?;
             block_on(work::compare(config, options, printer))
         }
-        #[cfg(feature = "journal")]
         Command::Journal(what) => journal::run(what, printer),
-        #[cfg(not(feature = "journal"))]
-        Command::Journal(_) => Err(Error::config("cannot read a journal: this build lacks the feature `journal`")),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]

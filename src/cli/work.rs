@@ -38,7 +38,6 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
         };
         tokio::spawn(server.serve(dashboard, over));
     }
-    #[cfg(feature = "journal")]
     if options.target.pipelines.is_empty() {
         crate::ops::journal::warn_of_unread(&config).await;
     }

@@ -20,7 +20,7 @@ use driftless_core::timing::Timing;
 use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 pub use objects::ObjectPipeline;
-pub use pipeline::{Ack, Enabled, Journal, Lanes, Pipeline, Snapshot};
+pub use pipeline::{Enabled, Journal, Lanes, Pipeline, Snapshot};
 
 /// The contents of a configuration file. A few fields come from the command line.
 #[derive(Clone, Debug)]

@@ -58,8 +58,6 @@ pub struct Journal {
     pub retain: Duration,
     /// Time between two snapshots in the journal. `None` if the journal takes no snapshots.
     pub snapshot_every: Option<Duration>,
-    /// When the source may forget a change.
-    pub ack: Ack,
     /// The encryption key: 32 bytes as hexadecimal digits or base64. `None` if the journal is not encrypted.
     pub key: Option<Secret>,
     /// Earlier encryption keys, for older parts of the journal.
@@ -75,15 +73,6 @@ pub enum Enabled {
     On,
     /// Never use a journal.
     Off,
-}
-
-/// When a source may forget a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ack {
-    /// The source may forget a change once the sink has it.
-    Sink,
-    /// The source may forget a change once the journal has it.
-    Journal,
 }
 
 /// How the first copy is made.
@@ -228,7 +217,6 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
         max_bytes: 50 << 30,
         retain: Duration::from_secs(86_400),
         snapshot_every: (!is_expensive).then_some(Duration::from_secs(86_400)),
-        ack: Ack::Sink,
         key: None,
         old_keys: Vec::new(),
     };
@@ -243,18 +231,10 @@ fn journal(section: &Section<'_>, src: &dyn Settings) -> Result<Journal> {
         None => journal.snapshot_every,
         Some(_) => keys.duration("snapshot_every")?.filter(|every| !every.is_zero()),
     };
-    journal.ack = keys.choice("ack", &[("sink", Ack::Sink), ("journal", Ack::Journal)])?.unwrap_or(Ack::Sink);
     // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
     journal.key = keys.text("key")?.map(|key| Secret::new(key, None));
     let old = keys.texts("old_keys")?.unwrap_or_default();
     journal.old_keys = old.into_iter().map(|key| Secret::new(key, None)).collect();
-    if journal.ack == Ack::Journal && journal.enabled == Enabled::Off {
-        return Err(keys.wrong("ack", "cannot be `journal`, because `enabled` turns the journal off"));
-    }
-    if cfg!(not(feature = "journal")) && (journal.enabled == Enabled::On || journal.ack == Ack::Journal) {
-        let key = if journal.enabled == Enabled::On { "enabled" } else { "ack" };
-        return Err(keys.wrong(key, "needs the journal, but this build of driftless lacks the feature `journal`"));
-    }
     keys.finish()?;
     Ok(journal)
 }

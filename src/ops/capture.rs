@@ -3,17 +3,19 @@
 //! One reader serves all pipelines with the same source. The source may forget the changes that the journal has.
 //! `capture` touches no destination and claims no pipeline. It locks the journal's folder while it writes there.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_engine::retry::{self, Reaction};
+use driftless_journal::relay::{Ack, Relay};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::config::{Config, Enabled};
+use crate::config::Config;
 use crate::ops::route::open;
-use crate::ops::shared::{Reader, leader};
+use crate::ops::shared::{is_journaled, leader, reader};
 use crate::ops::stopping;
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
@@ -24,11 +26,12 @@ const STEADY: Duration = Duration::from_secs(60);
 /// # Errors
 /// The first error that stopped a capture. It is returned once all captures have ended.
 pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()> {
-    let mut readers: Vec<(String, Reader)> = Vec::new();
+    let mut readers: Vec<(String, Arc<Relay>)> = Vec::new();
     for pipeline in &config.pipelines {
-        if pipeline.journal.enabled == Enabled::Off {
+        // Otherwise the source would forget changes that `run` never reads from the journal.
+        if !is_journaled(pipeline) {
             return Err(Error::config(format!(
-                "cannot capture {}: the pipeline has no journal; remove `enabled: false` from its `journal`",
+                "cannot capture {}: the pipeline has no journal; set `enabled: true` in `journal`",
                 pipeline.name
             )));
         }
@@ -39,7 +42,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
         let opened = open(config, pipeline, Side::Source)?;
         let source = opened.source.zip(opened.followed);
         let source = source.ok_or_else(|| Error::bug(format!("cannot capture {name}: no source is open")))?;
-        readers.push((name.to_owned(), Reader::alone(config, pipeline, name, source)?));
+        readers.push((name.to_owned(), reader(config, pipeline, name, Ack::Journal, source)?));
     }
     let mut running = JoinSet::new();
     for (name, reader) in readers {
@@ -59,7 +62,7 @@ pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()
 /// Captures one source, and retries after temporary errors. `longest` caps the pause between two attempts.
 async fn capture_with_retries(
     name: String,
-    reader: Reader,
+    reader: Arc<Relay>,
     longest: Duration,
     mut stop: watch::Receiver<bool>,
 ) -> Result<()> {

@@ -13,7 +13,6 @@ pub mod drop_slot;
 pub mod forget;
 mod group;
 pub mod init;
-#[cfg(feature = "journal")]
 pub mod journal;
 pub mod local;
 pub mod objects;
@@ -21,22 +20,15 @@ mod opposite;
 pub mod outcome;
 pub mod owner;
 mod pair;
-#[cfg(feature = "journal")]
 mod past;
 pub mod promote;
 mod remote_head;
 mod replaced;
-#[cfg(feature = "journal")]
 pub mod replay;
-#[cfg(feature = "journal")]
 pub mod restore;
 pub mod reverse;
 pub mod route;
 pub mod run;
-#[cfg(feature = "journal")]
-pub mod shared;
-#[cfg(not(feature = "journal"))]
-#[path = "unshared.rs"]
 pub mod shared;
 pub mod status;
 pub mod verify;

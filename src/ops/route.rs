@@ -364,7 +364,6 @@ fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) 
         manage: pipeline.manage,
         readers: pipeline.shares.len(),
         journaled: shared::is_journaled(pipeline),
-        relayed: shared::is_relayed(pipeline),
     }
 }
 
@@ -384,7 +383,7 @@ fn scope(pipeline: &Pipeline) -> Scope {
     // The order in the configuration makes no difference.
     extent.sort_unstable();
     extent.dedup();
-    let is_journaled = cfg!(feature = "journal") && pipeline.journal.enabled != Enabled::Off;
+    let is_journaled = pipeline.journal.enabled != Enabled::Off;
     let lanes = match pipeline.lanes {
         Lanes::Fixed(lanes) => lanes,
         Lanes::Auto if is_journaled => dst.lanes(src),
@@ -432,7 +431,7 @@ mod tests {
             let config = config::parse("clone.yaml", &yaml, &Nothing).unwrap();
             super::scope(&config.pipelines[0]).lanes
         };
-        assert_eq!(tables("", "teleport"), if cfg!(feature = "journal") { 4 } else { 1 });
+        assert_eq!(tables("", "teleport"), 4);
         assert_eq!([tables("", "raw"), tables("journal: {enabled: false}\n", "teleport")], [1, 1]);
         assert_ne!(scope_of("").extent, scope.extent);
         let etcd = |yaml: &str| {

@@ -12,6 +12,7 @@ use driftless_core::telemetry::waits::{of_stream, waiting};
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
 use driftless_engine::status::{Shared, State};
+use driftless_journal::relay::{Ack, Relay};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -25,7 +26,7 @@ use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::promote::mark;
 use crate::ops::route::Route;
-use crate::ops::shared::{Reader, is_relayed, leader};
+use crate::ops::shared::{is_journaled, leader, reader};
 use crate::ops::status::inspect;
 use crate::ops::view::View;
 use crate::ops::{opposite, owner, pair, remote_head, stopping, wall_clock, work};
@@ -44,7 +45,7 @@ pub(super) const REPAIR_STOPPED: &str =
 /// Opened pipelines, ready to run.
 pub struct Pipelines {
     routes: Vec<Route>,
-    readers: Vec<Reader>,
+    readers: Vec<Arc<Relay>>,
     /// For each entry of `routes`: the index in `readers` of the reader that feeds it, if there is one.
     follows: Vec<Option<usize>>,
     /// The pipelines that copy objects, each with the audit pipeline that announces its new recordings.
@@ -61,18 +62,18 @@ impl Pipelines {
     /// Config, for the first pipeline that cannot be opened.
     pub fn open(config: &Config, lost: &[&str]) -> Result<Self> {
         let mut known: BTreeMap<&str, usize> = BTreeMap::new();
-        let (mut routes, mut readers, mut follows): (Vec<_>, Vec<Reader>, Vec<_>) = Default::default();
+        let (mut routes, mut readers, mut follows): (Vec<_>, Vec<Arc<Relay>>, Vec<_>) = Default::default();
         for pipeline in &config.pipelines {
             let mut follow = None;
             routes.push(Route::open_through(config, pipeline, lost.contains(&&*pipeline.name), &mut |source| {
-                if !is_relayed(pipeline) {
+                if !is_journaled(pipeline) {
                     return Ok(source.0);
                 }
                 let name = leader(config, pipeline);
                 let index = match known.entry(name) {
                     Entry::Occupied(known) => *known.get(),
                     Entry::Vacant(new) => {
-                        readers.push(Reader::new(config, pipeline, name, source)?);
+                        readers.push(reader(config, pipeline, name, Ack::Sink, source)?);
                         *new.insert(readers.len() - 1)
                     }
                 };

@@ -5,17 +5,14 @@
 //! else the first in the configuration. So adding a pipeline to the configuration does not change the leader.
 //!
 //! By default, a pipeline reads through a journal if it shares its source or has several lanes, or if the source soon
-//! forgets its changes. Any other PostgreSQL source has a reader *in reserve*: the pipeline reads the source directly,
-//! and the reader takes over only if the destination is far behind.
+//! forgets its changes.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Finding, Level, Micros};
-use driftless_core::source::Source;
-use driftless_journal::relay::{Ack, Overflow, Relay, RelaySettings, Snapshots};
+use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 
 use crate::config::{Config, Enabled, Lanes, Pipeline};
@@ -25,7 +22,7 @@ use crate::ops::wall_clock;
 /// The name of the journal's folder, within the local state of a pipeline.
 const FOLDER: &str = "journal";
 
-/// Whether a pipeline always reads its source through a journal.
+/// Whether a pipeline reads its source through a journal.
 pub fn is_journaled(pipeline: &Pipeline) -> bool {
     match pipeline.journal.enabled {
         Enabled::On => true,
@@ -34,56 +31,8 @@ pub fn is_journaled(pipeline: &Pipeline) -> bool {
             // After a crash, each lane continues from its own position. Only a journal repeats changes with the
             // positions that they had before.
             let lanes = matches!(pipeline.lanes, Lanes::Fixed(2..));
-            pipeline.src.traits().forgets
-                || lanes
-                || pipeline.journal.ack == crate::config::Ack::Journal
-                || pipeline.shares.len() > 1
+            pipeline.src.traits().forgets || lanes || pipeline.shares.len() > 1
         }
-    }
-}
-
-/// Whether a pipeline reads its source through a journal, or may do so later. A pipeline reads an unshared PostgreSQL
-/// source directly, until the source's backlog reaches half of `max_retained`.
-pub fn is_relayed(pipeline: &Pipeline) -> bool {
-    is_journaled(pipeline) || is_in_reserve(pipeline)
-}
-
-/// Whether a pipeline reads its source directly, and switches to a journal only if the destination is far behind.
-fn is_in_reserve(pipeline: &Pipeline) -> bool {
-    pipeline.journal.enabled == Enabled::Auto && !is_journaled(pipeline) && !pipeline.src.is_topic()
-}
-
-/// LIMIT: how many parts of `memory` a reader in reserve gets; see [`PARTS`]. Such a reader runs only while the
-/// destination is far behind. It needs little memory, because it only has to be faster than that slow destination.
-const PARTS_IN_RESERVE: u64 = 1;
-/// How many equal parts of the setting `memory` each pipeline gets. A reader that always runs gets the same number.
-const PARTS: u64 = 4;
-
-/// The shares of the setting `memory` that a pipeline and the reader of its source may use for changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// The pipeline's share, in bytes.
-    pub pipeline: usize,
-    /// The reader's share, in bytes; 0 if there is no reader. One reader may serve several pipelines.
-    pub reader: usize,
-}
-
-impl Memory {
-    /// Divides `memory` among all pipelines and their readers, and returns the shares for `pipeline`.
-    pub fn of(config: &Config, pipeline: &Pipeline) -> Self {
-        let leads = |one: &&Pipeline| one.shares.first().is_none_or(|first| *first == one.name);
-        let readers: u64 = config.pipelines.iter().filter(leads).map(reader_parts).sum();
-        let all = config.pipelines.len() as u64 * PARTS + readers;
-        let share = |parts: u64| usize::try_from(config.memory / all * parts).unwrap_or(usize::MAX);
-        Self { pipeline: share(PARTS), reader: share(reader_parts(pipeline)) }
-    }
-}
-
-fn reader_parts(pipeline: &Pipeline) -> u64 {
-    match (is_journaled(pipeline), is_in_reserve(pipeline)) {
-        (true, _) => PARTS,
-        (_, true) => PARTS_IN_RESERVE,
-        _ => 0,
     }
 }
 
@@ -96,113 +45,53 @@ pub fn leader<'c>(config: &Config, pipeline: &'c Pipeline) -> &'c str {
     has(FOLDER).or_else(|| has("")).or(pipeline.shares.first()).unwrap_or(&pipeline.name)
 }
 
-/// Reads a source for the pipelines that share it.
-pub struct Reader {
-    relay: Arc<Relay>,
-    /// Switches between the source and the journal. Set only for a reader in reserve.
-    overflow: Option<Arc<Overflow>>,
+/// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
+pub fn memory_share(config: &Config) -> usize {
+    let leads = |one: &&Pipeline| is_journaled(one) && one.shares.first().is_none_or(|first| *first == one.name);
+    let shares = config.pipelines.len() + config.pipelines.iter().filter(leads).count();
+    usize::try_from(config.memory / shares as u64).unwrap_or(usize::MAX)
 }
 
-impl Reader {
-    /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader
-    /// takes its snapshots from the store in `source`. Connects to nothing and reads no file yet.
-    ///
-    /// # Errors
-    /// Config if a key in `journal` is invalid.
-    pub fn new(config: &Config, pipeline: &Pipeline, name: &str, source: Followed) -> Result<Self> {
-        let ack = match pipeline.journal.ack {
-            crate::config::Ack::Sink => Ack::Sink,
-            crate::config::Ack::Journal => Ack::Journal,
-        };
-        let in_reserve = is_in_reserve(pipeline);
-        // A reader in reserve makes no snapshots: it takes over only for a while, and must not add load to a source
-        // that already has a backlog.
-        let relay = Self::open(config, pipeline, name, ack, source, !in_reserve)?;
-        let folder = config.state_dir.join(name).join(FOLDER);
-        let look = move || folder.is_dir().then(|| Arc::new(Folder::at(&folder)) as Arc<dyn Disk>);
-        let overflow = in_reserve.then(|| Overflow::new(Arc::clone(&relay), &pipeline.name, Box::new(look)));
-        Ok(Self { relay, overflow })
-    }
-
-    fn open(
-        config: &Config,
-        pipeline: &Pipeline,
-        name: &str,
-        ack: Ack,
-        source: Followed,
-        snapshots: bool,
-    ) -> Result<Arc<Relay>> {
-        let (source, store) = source;
-        let keys = keys(pipeline)?;
-        let folder = config.state_dir.join(name).join(FOLDER);
-        let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
-        // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
-        let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
-        // The command `capture` may open a reader for a source that is otherwise read directly. Such a reader gets the
-        // pipeline's share.
-        let memory = Memory::of(config, pipeline);
-        let memory = if memory.reader == 0 { memory.pipeline } else { memory.reader };
-        // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
-        // buffer may be twice as large as its contents, so the contents may take a quarter.
-        let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
-        let wanted = RelaySettings {
-            name: name.to_owned(),
-            names: pipeline.shares.clone(),
-            ack,
-            memory,
-            disk: Box::new(move || Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)),
-            options: Box::new(move || Options {
-                keys: own.clone(),
-                on_damage: OnDamage::Cut,
-                segment_bytes,
-                waiting_bytes,
-                ..Options::new(lineage.clone())
-            }),
-            keys,
-            retention: Retention {
-                bytes: pipeline.journal.max_bytes,
-                age: micros(pipeline.journal.retain),
-                outrun: Eviction::All,
-            },
-            snapshots: pipeline.journal.snapshot_every.filter(|_| snapshots).map(|every| Snapshots { store, every }),
-            now: wall_clock,
-            periods: config.timing.periods,
-        };
-        Ok(Relay::new(source, wanted))
-    }
-
-    /// Returns the `Source` through which the pipeline `name` gets its changes from this reader.
-    pub fn source(&self, name: &str) -> Arc<dyn Source> {
-        self.overflow.as_ref().map_or_else(|| self.relay.source(name), Overflow::source)
-    }
-
-    /// Creates a reader for the command `capture`. It acknowledges each change to the source once the journal has it.
-    ///
-    /// # Errors
-    /// The same as for [`Reader::new`].
-    pub fn alone(config: &Config, pipeline: &Pipeline, name: &str, source: Followed) -> Result<Self> {
-        let relay = Self::open(config, pipeline, name, Ack::Journal, source, true)?;
-        Ok(Self { relay, overflow: None })
-    }
-
-    /// Writes the source's changes to the journal, until that fails or the future is dropped.
-    ///
-    /// # Errors
-    /// The error that ended the capture.
-    pub async fn capture(&self) -> Result<Infallible> {
-        self.relay.capture().await
-    }
-
-    /// Waits until everything that was read is durable, and stops reading.
-    ///
-    /// # Errors
-    /// If the journal cannot be written.
-    pub async fn stop(&self) -> Result<()> {
-        match &self.overflow {
-            Some(overflow) => overflow.stop().await,
-            None => self.relay.stop().await,
-        }
-    }
+/// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes
+/// its snapshots from the store in `source`. Connects to nothing and reads no file yet.
+///
+/// # Errors
+/// Config if a key in `journal` is invalid.
+pub fn reader(config: &Config, pipeline: &Pipeline, name: &str, ack: Ack, source: Followed) -> Result<Arc<Relay>> {
+    let (source, store) = source;
+    let keys = keys(pipeline)?;
+    let folder = config.state_dir.join(name).join(FOLDER);
+    let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
+    // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
+    let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
+    let memory = memory_share(config);
+    // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
+    // buffer may be twice as large as its contents, so the contents may take a quarter.
+    let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
+    let settings = RelaySettings {
+        name: name.to_owned(),
+        names: pipeline.shares.clone(),
+        ack,
+        memory,
+        disk: Box::new(move || Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)),
+        options: Box::new(move || Options {
+            keys: own.clone(),
+            on_damage: OnDamage::Cut,
+            segment_bytes,
+            waiting_bytes,
+            ..Options::new(lineage.clone())
+        }),
+        keys,
+        retention: Retention {
+            bytes: pipeline.journal.max_bytes,
+            age: micros(pipeline.journal.retain),
+            outrun: Eviction::All,
+        },
+        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots { store, every }),
+        now: wall_clock,
+        periods: config.timing.periods,
+    };
+    Ok(Relay::new(source, settings))
 }
 
 /// A journal on the disk, opened for reading while another process may write it.
@@ -227,19 +116,13 @@ impl Log {
     pub fn of(config: &Config, pipeline: &Pipeline) -> Result<Self> {
         let name = leader(config, pipeline);
         let folder = config.state_dir.join(name).join(FOLDER);
-        // Look for segments, too: `capture` creates a journal for any source, and a reader in reserve leaves an empty
-        // folder when it removes its journal.
-        let has = pipeline.journal.enabled != Enabled::Off
-            && folder.is_dir()
-            && (is_journaled(pipeline) || holds_any(&folder));
-        if !has && !is_journaled(pipeline) {
-            let until = if is_in_reserve(pipeline) { " until the destination is far behind" } else { "" };
+        if !is_journaled(pipeline) {
             return Err(Error::config(format!(
-                "cannot open the journal of {name}: the pipeline reads its source without a journal{until}; to keep a \
+                "cannot open the journal of {name}: the pipeline reads its source without a journal; to keep a \
                  journal, set `enabled: true` in `journal`"
             )));
         }
-        if !has {
+        if !folder.is_dir() {
             let why = format!("{} does not exist; `run` creates it", folder.display());
             return Err(Error::config(format!("cannot open the journal of {name}: {why}")));
         }
@@ -284,7 +167,7 @@ pub fn unread(config: &Config) -> Vec<Log> {
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
 pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
-    if !is_relayed(pipeline) {
+    if !is_journaled(pipeline) {
         return Vec::new();
     }
     let keys = match keys(pipeline) {
@@ -293,7 +176,7 @@ pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
     };
     let expected = check::Expected {
         max_bytes: pipeline.journal.max_bytes,
-        snapshot_every: pipeline.journal.snapshot_every.filter(|_| is_journaled(pipeline)).map(micros),
+        snapshot_every: pipeline.journal.snapshot_every.map(micros),
         now: wall_clock(),
     };
     let folder = config.state_dir.join(leader(config, pipeline)).join(FOLDER);
@@ -309,11 +192,6 @@ pub fn findings(config: &Config, pipeline: &Pipeline) -> Vec<Finding> {
 
 fn micros(duration: std::time::Duration) -> Micros {
     Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
-}
-
-/// Whether a pipeline has a journal with content, even if it reads its source directly.
-pub fn has_journal_data(config: &Config, pipeline: &Pipeline) -> bool {
-    pipeline.journal.enabled != Enabled::Off && holds_any(&config.state_dir.join(leader(config, pipeline)).join(FOLDER))
 }
 
 /// Whether a folder holds a segment of a journal.
@@ -341,11 +219,11 @@ fn keys(pipeline: &Pipeline) -> Result<Keys> {
 mod tests {
     use super::*;
 
-    /// Returns the shares of each pipeline in a configuration with 120 MiB of `memory`.
-    fn memory(pipelines: &str) -> Vec<Memory> {
+    /// Returns the MiB of one share in a configuration with 120 MiB of `memory`.
+    fn memory(pipelines: &str) -> usize {
         let text = format!("memory: 120MiB\npipelines:\n{pipelines}");
         let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
-        config.pipelines.iter().map(|pipeline| Memory::of(&config, pipeline)).collect()
+        memory_share(&config) >> 20
     }
 
     #[test]
@@ -369,19 +247,13 @@ mod tests {
 
     #[test]
     fn pipelines_and_readers_share_the_memory_limit() {
-        let shares = |pipeline: u64, reader: u64| Memory {
-            pipeline: (pipeline << 20) as usize,
-            reader: (reader << 20) as usize,
-        };
         let to = |name: &str| format!("dst: {{ type: sqlite, path: /nowhere/{name} }}");
         let file = format!("  - {{ name: a, src: {{ type: sqlite, path: /nowhere/src }}, {} }}\n", to("a"));
-        assert_eq!(memory(&file), [shares(60, 60)], "a SQLite source is always read through the journal");
+        assert_eq!(memory(&file), 60, "a SQLite source is always read through the journal");
         let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
         let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
-        assert_eq!(memory(&alone), [shares(96, 24)], "the reader is only a reserve, so it gets less");
-        let off = format!("  - {{ name: a, journal: {{ enabled: false }}, {database}, {} }}\n", to("a"));
-        assert_eq!(memory(&off), [shares(120, 0)]);
+        assert_eq!(memory(&alone), 120, "without a journal there is no reader");
         let two = format!("{alone}  - {{ name: b, {database}, {} }}\n", to("b"));
-        assert_eq!(memory(&two), [shares(40, 40); 2], "both pipelines share one reader");
+        assert_eq!(memory(&two), 40, "both pipelines share one reader");
     }
 }

@@ -17,7 +17,7 @@ use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::replaced::Replaced;
 use crate::ops::route::Route;
-use crate::ops::shared::Memory;
+use crate::ops::shared::memory_share;
 use crate::ops::stopping;
 use crate::registry::bodies;
 
@@ -44,7 +44,7 @@ pub(super) fn pipeline(
             stream: route.stream.clone(),
             owner,
             scope: route.scope.clone(),
-            memory: Memory::of(config, configured).pipeline,
+            memory: memory_share(config),
             parallel: configured.parallel,
             force: configured.force,
             prune: configured.prune,

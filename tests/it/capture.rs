@@ -5,6 +5,8 @@ use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
+const JOURNAL: &str = "journal: { enabled: true }\n";
+
 /// The number of gaps of the first pipeline, from `status`.
 fn gaps(site: &Site) -> u64 {
     site.status()["gaps"].as_u64().unwrap()
@@ -15,7 +17,7 @@ fn item(key: &str, value: &str) -> Item {
 }
 
 /// Whether driftless has released the source's log up to `at`.
-fn may_forget(source: &PgDb, at: &str) -> bool {
+pub fn may_forget(source: &PgDb, at: &str) -> bool {
     let sql = format!(
         "select coalesce(bool_and(confirmed_flush_lsn >= '{at}'), false) from pg_replication_slots where database = current_database()"
     );
@@ -67,7 +69,7 @@ fn a_capture_resumes_after_a_kill_and_refuses_a_second_process() {
         source.url(),
         folder.path().join("dst")
     );
-    let site = Site::new("capture-pg", &yaml);
+    let site = Site::new("capture-pg", &(yaml + JOURNAL));
     let capture = site.start("capture", &[]);
     site.wait("the slot exists", PATIENCE, || {
         source.run("select count(*) from pg_replication_slots where database = current_database()") == "1"
@@ -104,6 +106,8 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     source.put(&item("/apps/between", "planted-between"));
+    assert_eq!(site.start("capture", &[]).ended(PATIENCE).code(), Some(2), "`run` would not read this journal");
+    site.configure(&(yaml + JOURNAL));
     let capture = site.start("capture", &[]);
     site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
     source.put(&item("/apps/behind", "planted-behind"));
@@ -171,5 +175,5 @@ fn a_capture_without_a_journal_is_refused() {
     );
     let refused = site.run("capture", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("enabled: false"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("set `enabled: true`"), "{}", refused.stderr);
 }

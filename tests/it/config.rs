@@ -73,7 +73,7 @@ fn every_key_of_the_reference_is_read() {
          expiry_batch_size: 10\n  auth_mode: \"\"\ndst:\n  type: sqlite\n  path: /var/lib/teleport/backend\n  sync: OFF\n  \
          journal: wal\n  busy_timeout: 5000\n  buffer_size: 1024\n  poll_stream_period: 1s\n  events_off: yes\n\
          parallel: ${PARALLEL}\nforce: yes\nprune: true\nstate_dir: /var/lib/driftless\n\
-         journal: { enabled: auto, max_bytes: 50GiB, retain: 24h, ack: sink }\nmax_retained: 20GiB\n\
+         journal: { enabled: auto, max_bytes: 50GiB, retain: 24h }\nmax_retained: 20GiB\n\
          manage: { slot: true, publication: false, stream: false }\nlanes: 1\nmemory: 64MiB\nlisten: 127.0.0.1:1\n\
          lag_budget: 1m30s\nexclude: [\"/nodes/\", \"/semaphores/\"]\n",
     )
@@ -217,10 +217,6 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ("exclude: [/a, 3]\n", "line 3: `exclude` must be a list of texts, but its list contains a number"),
         ("exclude: ['']\n", "line 3: `exclude` holds an empty prefix, which would leave out everything"),
         ("journal: yes\n", "line 3: `journal` must be a map of keys, found a boolean"),
-        (
-            "journal: {enabled: false, ack: journal}\n",
-            "line 3: `ack` in `journal` cannot be `journal`, because `enabled` turns the journal off",
-        ),
         (
             "journal: {span: 3h}\n",
             "line 3: unknown key `span` in `journal`; known keys are ack, enabled, key, max_bytes, old_keys, retain, snapshot_every",

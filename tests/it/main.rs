@@ -26,7 +26,6 @@ mod journal;
 mod kafka;
 mod live;
 mod objects;
-mod overflow;
 mod postgres;
 mod preflight;
 mod promote;

@@ -70,11 +70,6 @@ impl Faulty {
         self.0.0.lock().expect("no thread may panic under this lock")
     }
 
-    /// Whether this is the only handle of the disk, so that no other thread can write there.
-    pub(crate) fn is_idle(&self) -> bool {
-        Arc::strong_count(&self.0) == 1
-    }
-
     /// Sets how many more bytes fit; `None` for any number.
     pub(crate) fn room(&self, room: Option<usize>) {
         self.state().room = room;

@@ -70,6 +70,6 @@ pub use options::{OnDamage, Options, Pack};
 pub use reader::{Fetched, Reader, TornTail};
 pub use records::Note;
 pub use recover::Recovered;
-pub use retain::{Eviction, Held, Holder, Retained, Retention, clear};
+pub use retain::{Eviction, Held, Holder, Retained, Retention};
 pub use seek::{Alias, aliases, reached, snapshots, unbroken};
 pub use writer::Writer;

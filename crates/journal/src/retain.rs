@@ -14,7 +14,7 @@ use crate::codec::Snapshot;
 use crate::cursors::Cursor;
 use crate::files::Disk;
 use crate::reader::Reader;
-use crate::segment::{head_of, remove_segment, segment_size, segments, unreadable};
+use crate::segment::{head_of, remove_segment, segment_size, segments};
 use crate::writer::Writer;
 
 /// How much of a journal is kept.
@@ -174,22 +174,6 @@ impl Writer {
         let bytes = kept.iter().map(|first| segment_size(disk, *first)).sum::<Result<u64>>()?;
         Ok(retention.bytes.saturating_sub(bytes))
     }
-}
-
-/// Removes all files but the lock from a journal that no process uses. Begins with the oldest segment. So after an
-/// interruption, the newest segment still shows how far the journal reached.
-///
-/// # Errors
-/// Config, when the disk fails.
-pub fn clear(disk: &dyn Disk) -> Result<()> {
-    let failed = |error| unreadable("folder", error);
-    for first in segments(disk)? {
-        remove_segment(disk, first)?;
-    }
-    for name in disk.names().map_err(failed)?.iter().filter(|name| *name != "lock") {
-        disk.remove(name).map_err(failed)?;
-    }
-    disk.sync_names().map_err(failed)
 }
 
 /// Returns the segments that retention may remove, and the size of the whole journal in bytes. A segment may be removed

@@ -31,7 +31,7 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
         manage_slot: pipeline.manage.slot,
         manage_publication: pipeline.manage.publication,
         max_retained: pipeline.max_retained,
-        is_relayed: pipeline.relayed,
+        is_journaled: pipeline.journaled,
         has_siblings: pipeline.source.slice().is_some_and(|slice| slice.count > 1),
         ..settings.clone()
     }

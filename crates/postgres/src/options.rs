@@ -64,9 +64,9 @@ pub struct Options {
     pub manage_publication: bool,
     /// The most WAL that the replication slot may retain at the source, in bytes.
     pub max_retained: u64,
-    /// Whether driftless reads this source into a local journal, or may switch to one if the sink falls far behind. If
-    /// so, the slot may retain up to twice `max_retained`, as long as the slot's confirmed position keeps advancing.
-    pub is_relayed: bool,
+    /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice
+    /// `max_retained`, as long as the slot's confirmed position keeps advancing.
+    pub is_journaled: bool,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
 }
@@ -90,7 +90,7 @@ impl Options {
             manage_slot: true,
             manage_publication: true,
             max_retained: 20 << 30,
-            is_relayed: false,
+            is_journaled: false,
             timing: Timing::default(),
         }
     }

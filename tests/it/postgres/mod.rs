@@ -4,5 +4,6 @@ mod altered;
 mod check;
 mod connecting;
 mod failover;
+mod retained;
 mod tables;
 mod unique;

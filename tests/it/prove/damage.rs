@@ -10,6 +10,7 @@ use std::process::Child;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use driftless_journal::relay::Ack;
 use driftless_testkit::program::{Running, Site, get};
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{items, now_us};
@@ -67,35 +68,35 @@ struct Case {
 
 #[test]
 #[ignore = "make test-long"]
-fn damage_sqlite_to_sqlite_with_ack_sink() {
+fn damage_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
-    route("sqlite→sqlite, ack: sink", folder.path(), source, "ack: sink", 1);
+    route("sqlite→sqlite", folder.path(), source, "", 1);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn damage_sqlite_to_sqlite_with_ack_journal() {
+fn damage_sqlite_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
-    route("sqlite→sqlite, ack: journal", folder.path(), source, "ack: journal", 2);
+    route("sqlite→sqlite, encrypted", folder.path(), source, &format!("key: {KEY:?}"), 2);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn damage_postgresql_to_sqlite_with_ack_sink() {
+fn damage_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "damage_sink", Some(&items(500)));
-    route("postgresql→sqlite, ack: sink", folder.path(), source, "ack: sink", 3);
+    route("postgresql→sqlite", folder.path(), source, "", 3);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn damage_postgresql_to_sqlite_with_ack_journal_encrypted() {
+fn damage_postgresql_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "damage_journal", Some(&items(500)));
-    let journal = format!("ack: journal, key: \"{KEY}\"");
-    route("postgresql→sqlite, ack: journal, encrypted", folder.path(), source, &journal, 4);
+    let journal = format!("key: \"{KEY}\"");
+    route("postgresql→sqlite, encrypted", folder.path(), source, &journal, 4);
 }
 
 fn seed(route: u64) -> u64 {
@@ -319,18 +320,24 @@ pub(super) fn let_go(held: Option<Child>) {
 
 /// Locks the sink of one stream while the source is written to, and then kills the program. So the journal has exactly
 /// what the sink lacks. Returns the case, the number of gaps after `harm`, and the log since then.
-fn held_then(name: &str, source: Side, journal: &str, harm: impl FnOnce(&mut Case)) -> (Case, u64, String) {
+fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -> (Case, u64, String) {
     let folder = tempfile::tempdir().unwrap();
-    let mut case = Case::new(name, folder.path(), source, &["held"], journal, 7);
+    let mut case = Case::new(name, folder.path(), source, &["held"], "", 7);
     // A log that begins with an event shows when it was trimmed.
     case.write(&case.source.put("/apps/first", "{}", 1));
-    let program = case.start();
+    let mut program = case.start();
     case.until_consistent(0);
+    if ack == Ack::Journal {
+        assert!(program.stop(PATIENCE).success());
+        program = case.site.start("capture", &[]);
+    }
     let held = case.hold();
-    let writer = Writer::start(&case.source, Duration::from_millis(5));
-    std::thread::sleep(Duration::from_millis(700));
-    writer.finish();
-    case.until_captured();
+    // Each round ends at least one frame.
+    for round in 0..5 {
+        let key = format!("/apps/held-{round}");
+        case.write(&case.source.put(&key, "{}", 1));
+        case.until_captured(&key, ack);
+    }
     program.kill();
     let_go(Some(held));
     assert_ne!(case.source.dump(now_us()), case.sinks[0].dump(now_us()), "the sink must be behind");
@@ -353,37 +360,15 @@ impl Case {
         assert!(client.wait().unwrap().success());
     }
 
-    /// Waits until the journal has everything that was written. With `ack: journal`, the source must also know that.
-    fn until_captured(&self) {
-        let deadline = Instant::now() + PATIENCE;
-        let mut last = (0, String::new());
-        let mut still = Instant::now();
-        let end = match &self.source {
-            Side::Pg(db) => db.run("select pg_current_wal_lsn()"),
-            Side::Sqlite(_) => String::new(),
-            _ => panic!("this test does not use that backend"),
-        };
-        let acknowledges = std::fs::read_to_string(self.site.config()).unwrap().contains("ack: journal");
-        loop {
-            assert!(Instant::now() < deadline, "not captured within {PATIENCE:?}\n{}", self.tail());
-            let now = (self.vandal.bytes(), String::new());
-            if now != last {
-                (last, still) = (now, Instant::now());
-            }
-            let confirmed = match &self.source {
-                Side::Pg(db) if acknowledges => {
-                    let sql = format!(
-                        "select coalesce(bool_and(confirmed_flush_lsn >= '{end}'), false) from pg_replication_slots
-                         where database = current_database()"
-                    );
-                    db.run(&sql) == "t"
-                }
-                _ => still.elapsed() > Duration::from_millis(500),
-            };
-            if confirmed {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(20));
+    /// Waits until the journal has `key`. With [`Ack::Journal`], a PostgreSQL source must also know that.
+    fn until_captured(&self, key: &str, ack: Ack) {
+        let site = &self.site;
+        site.wait("the journal has the change", PATIENCE, || {
+            site.run("journal show", &["--json"]).stdout.contains(key)
+        });
+        if let (Side::Pg(db), Ack::Journal) = (&self.source, ack) {
+            let end = db.run("select pg_current_wal_lsn()");
+            site.wait("the slot is confirmed", PATIENCE, || crate::capture::may_forget(db, &end));
         }
     }
 }
@@ -404,7 +389,7 @@ fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
         ("border-sqlite", Side::sqlite(&folder.path().join("src"), Some(&items(50)))),
         ("border-postgresql", Side::pg(pg::primary(), "damage_border", Some(&items(50)))),
     ] {
-        let (_, gaps, log) = held_then(name, source, "ack: sink", cut_without_trace);
+        let (_, gaps, log) = held_then(name, source, Ack::Sink, cut_without_trace);
         assert_eq!(gaps, 0, "{name}: the source still has the removed changes:\n{log}");
         assert!(!log.contains(BROKEN_OFF), "{name}:\n{log}");
     }
@@ -413,7 +398,7 @@ fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
 #[test]
 fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
     let source = Side::pg(pg::primary(), "damage_confirmed", Some(&items(50)));
-    let (_, gaps, log) = held_then("border-confirmed", source, "ack: journal", cut_without_trace);
+    let (_, gaps, log) = held_then("border-confirmed", source, Ack::Journal, cut_without_trace);
     assert_eq!(gaps, 1, "only the journal had the removed changes:\n{log}");
     assert!(log.contains(BROKEN_OFF) && log.contains("the slot was confirmed up to"), "{log}");
 }
@@ -423,7 +408,7 @@ fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
 fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    let (_, gaps, log) = held_then("border-trimmed", source, "ack: journal", |case| {
+    let (_, gaps, log) = held_then("border-trimmed", source, Ack::Journal, |case| {
         cut_without_trace(case);
         let Side::Sqlite(db) = &case.source else { unreachable!("the source is SQLite") };
         db.run("delete from events;");
@@ -436,7 +421,7 @@ fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
 #[ignore = "make test-long"]
 fn damage_of_auxiliary_files_costs_nothing() {
     let source = Side::pg(pg::primary(), "damage_small", Some(&items(50)));
-    let (_, gaps, log) = held_then("small-files", source, "ack: journal", |case| {
+    let (_, gaps, log) = held_then("small-files", source, Ack::Journal, |case| {
         case.vandal.remove_small_files();
         assert_eq!(case.verify(), Vec::<String>::new());
     });

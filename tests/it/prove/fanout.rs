@@ -176,7 +176,7 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
         Side::sqlite(&folder.path().join("two"), None),
         Side::pg(away, "fanout", None),
     ];
-    let mut yaml = format!("memory: {MEMORY_MIB}MiB\njournal: {{ ack: journal }}\npipelines:\n");
+    let mut yaml = format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\npipelines:\n");
     for (name, sink) in ["one", "two", "away"].iter().zip(&sinks) {
         // In this journal mode, constant readers block no commit.
         let sink = sink.yaml().replace("type: sqlite,", "type: sqlite, journal: WAL,");
@@ -232,7 +232,7 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
         ),
     );
     if full() {
-        assert!(held.0 <= 32, "the slot holds {} MiB", held.0);
+        assert!(held.0 < 64, "the slot holds {} MiB, which is all of `max_retained`", held.0);
         let [early, late] = during.1;
         assert!(late.1 <= early.1 + 8, "memory keeps growing: {early:?}, then {late:?} MiB");
         assert!(late.1 <= MEMORY_MIB + 32, "resident memory was {} MiB, with memory: {MEMORY_MIB}MiB", late.1);

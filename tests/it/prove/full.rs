@@ -53,32 +53,32 @@ enum Meanwhile {
 
 #[test]
 #[ignore = "make test-long"]
-fn full_disk_sqlite_with_ack_sink() {
+fn full_disk_sqlite_with_a_crash() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    Case::new("full-s1", source, "sink", Room::Sink).prove(Meanwhile::Crash);
+    Case::new("full-s1", source, Room::Sink).prove(Meanwhile::Crash);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn full_disk_sqlite_with_ack_journal() {
+fn full_disk_sqlite_with_a_stop() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    Case::new("full-s2", source, "journal", Room::Ballast).prove(Meanwhile::Stop);
+    Case::new("full-s2", source, Room::Ballast).prove(Meanwhile::Stop);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn full_disk_postgresql_with_ack_sink() {
+fn full_disk_postgresql_with_a_crash() {
     let source = Side::pg(pg::primary(), "full_sink", Some(&items(50)));
-    Case::new("full-p1", source, "sink", Room::Ballast).prove(Meanwhile::Crash);
+    Case::new("full-p1", source, Room::Ballast).prove(Meanwhile::Crash);
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn full_disk_postgresql_with_ack_journal() {
+fn full_disk_postgresql_without_a_restart() {
     let source = Side::pg(pg::primary(), "full_journal", Some(&items(50)));
-    Case::new("full-p2", source, "journal", Room::Sink).prove(Meanwhile::Nothing);
+    Case::new("full-p2", source, Room::Sink).prove(Meanwhile::Nothing);
 }
 
 #[test]
@@ -88,11 +88,10 @@ fn full_disk_with_snapshots_of_a_larger_source() {
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
     // Only the disk sets a limit.
     let journal = format!("enabled: true, max_bytes: {}MiB, retain: 24h", 2 * DISK_MIB);
-    Case::with("full-s3", source, "sink", Room::Sink, &journal).prove_snapshots();
+    Case::with("full-s3", source, Room::Sink, &journal).prove_snapshots();
 }
 
 struct Case {
-    ack: &'static str,
     room: Room,
     disk: SmallDisk,
     site: Site,
@@ -104,16 +103,15 @@ struct Case {
 }
 
 impl Case {
-    fn new(name: &'static str, source: Side, ack: &'static str, room: Room) -> Self {
+    fn new(name: &'static str, source: Side, room: Room) -> Self {
         // If the sink makes room, old data is removed as soon as no sink needs it. Otherwise, nothing is old
         // enough to be removed.
         let retain = if room == Room::Sink { "1s" } else { "1h" };
-        let journal =
-            format!("enabled: true, ack: {ack}, max_bytes: {DISK_MIB}MiB, retain: {retain}, snapshot_every: never");
-        Self::with(name, source, ack, room, &journal)
+        let journal = format!("enabled: true, max_bytes: {DISK_MIB}MiB, retain: {retain}, snapshot_every: never");
+        Self::with(name, source, room, &journal)
     }
 
-    fn with(name: &'static str, source: Side, ack: &'static str, room: Room, journal: &str) -> Self {
+    fn with(name: &'static str, source: Side, room: Room, journal: &str) -> Self {
         let mut site = Site::new(name, "");
         let listen = port::address();
         let sinks = ["front", "held"].map(|sink| Side::sqlite(&site.folder().join(sink), None));
@@ -129,7 +127,7 @@ impl Case {
         DirBuilder::new().recursive(true).mode(0o700).create(&folder).unwrap();
         let disk = SmallDisk::mount(&folder, DISK_MIB);
         site.start_within(disk.within());
-        Self { ack, room, disk, site, listen, source, sinks, rows: 0 }
+        Self { room, disk, site, listen, source, sinks, rows: 0 }
     }
 
     fn prove(mut self, meanwhile: Meanwhile) {
@@ -164,12 +162,12 @@ impl Case {
         assert!(!log.contains("gap"), "nothing was lost, so there must be no gap:\n{log}");
         assert!(program.stop(PATIENCE).success());
         let how = if self.room == Room::Sink { "the locked sink continues" } else { "another file is removed" };
-        let (ack, mib) = (self.ack, self.rows >> 10);
+        let mib = self.rows >> 10;
         figure(
             "4.6",
             "full-disk",
             format!(
-                "{}, ack: {ack}, {mib} MiB through a journal on {DISK_MIB} MiB: capturing paused and reported that, \
+                "{}, {mib} MiB through a journal on {DISK_MIB} MiB: capturing paused and reported that, \
                  no sink got data that the journal lacked, capturing continued {:.1} s after {how}, equal; resident \
                  {idle} MiB idle, {paused} and {later} MiB during the pause, {peak} MiB at most",
                 if matches!(self.source, Side::Pg(_)) { "postgresql" } else { "sqlite" },

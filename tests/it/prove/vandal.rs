@@ -82,11 +82,6 @@ impl Vandal {
         }
     }
 
-    /// The size of all segments in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.segments().into_iter().map(|first| self.path(first).metadata().unwrap().len()).sum()
-    }
-
     /// Removes the mark and the positions of all readers.
     pub fn remove_small_files(&self) {
         for entry in std::fs::read_dir(&self.folder).unwrap() {

@@ -61,11 +61,8 @@ pub struct PipelineOptions<'a> {
     pub manage: Manage,
     /// Number of pipelines with this source.
     pub readers: usize,
-    /// Whether a journal always keeps the source's changes.
+    /// Whether a journal keeps the source's changes.
     pub journaled: bool,
-    /// Whether the source's changes may pass through a journal. Unlike `journaled`, this is also true if the pipeline
-    /// switches to a journal only when the destination is far behind.
-    pub relayed: bool,
 }
 
 /// What is known about a source before it is opened.

@@ -278,6 +278,7 @@ impl Hub {
     }
 
     /// Returns the durable position of each partition in the journal.
+    #[cfg(test)]
     pub(super) fn reached(&self) -> Checkpoint {
         self.lock().reached.clone()
     }

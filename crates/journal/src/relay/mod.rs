@@ -32,9 +32,6 @@ mod forget_tests;
 mod frame_index;
 mod hub;
 mod invalidation;
-mod overflow;
-#[cfg(test)]
-mod overflow_tests;
 mod releases;
 mod restart;
 mod ring;
@@ -64,7 +61,6 @@ use self::flusher::Flusher;
 use self::follower::Follower;
 use self::hub::Hub;
 use self::invalidation::ValidStarts;
-pub use self::overflow::Overflow;
 pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
@@ -75,7 +71,7 @@ use crate::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
 pub struct RelaySettings {
     /// The name of the journal in metrics.
     pub name: String,
-    /// The names of the streams that follow the journal. With `ack: sink`, the relay waits for a checkpoint from each
+    /// The names of the streams that follow the journal. With `Ack::Sink`, the relay waits for a checkpoint from each
     /// of these streams before it lets the source discard history.
     pub names: Vec<String>,
     /// Whether the source may discard a change once the journal has it, or only once every destination has it.
@@ -173,12 +169,6 @@ impl Relay {
         hub.wait(|_| None).await
     }
 
-    /// Returns the shared state of the running capture, if there is one.
-    async fn current(&self) -> Option<Arc<Hub>> {
-        let running = self.running.lock().await;
-        running.as_ref().filter(|running| !running.hub.has_ended()).map(|running| Arc::clone(&running.hub))
-    }
-
     /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last
     /// changes. The source still has them, because the relay has not released them.
     ///
@@ -222,8 +212,7 @@ impl Relay {
         if let Some(disk) = self.disk.get() {
             return Ok(Arc::clone(disk));
         }
-        // The first caller holds the lock of `running` or of an `Overflow`, so no other thread opens it at the same
-        // time.
+        // The first caller holds the lock of `running`, so no other thread opens it at the same time.
         let disk = (self.settings.disk)()?;
         Ok(Arc::clone(self.disk.get_or_init(|| disk)))
     }

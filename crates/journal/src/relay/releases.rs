@@ -1,7 +1,7 @@
 //! Decides which part of its history the source may forget. Pure: does no I/O.
 //!
 //! Invariant: the source keeps everything that the journal does not durably hold, because a restart continues there.
-//! With `ack: sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
+//! With `Ack::Sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
 //! There is one exception: if the source's history has reached half of its size limit, the source may forget everything
 //! that the journal has. Destinations that are behind then read the journal.
 
@@ -14,7 +14,7 @@ use driftless_core::model::Checkpoint;
 pub enum Ack {
     /// After every destination has the change.
     Sink,
-    /// After the journal has the change.
+    /// After the journal has the change. For a capture, which has no destination.
     Journal,
 }
 

@@ -569,3 +569,47 @@ async fn interrupted_reads_from_a_slow_disk_still_advance() {
     let given = number(&[(partition(), batch.upto().clone())].into_iter().collect());
     take(b.as_mut(), given, 1003).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
+    let (source, disk) = (Numbers::new(), Faulty::default());
+    source.write(10);
+    source.with(|state| state.is_near_limit = true);
+    let a = relay(&source, &disk, Ack::Sink, &["a"]);
+    drop(a.source("a").tail(&at(2), &pool()).await.unwrap());
+    until("the source is released", || source.with(|state| state.released == 10)).await;
+    // Nothing was committed between 5 and this position, which the source reported only once.
+    for (quiet, ordinal) in [(Position::at("00000005~"), 0), (Position::at("00000005~").plus(1), 1)] {
+        let from: Checkpoint = [(partition(), quiet.clone())].into_iter().collect();
+        let mut tail = a.source("a").tail(&from, &pool()).await.unwrap();
+        let mut positions = Vec::new();
+        while positions.len() < 3 {
+            let batch = tokio::time::timeout(LONG, tail.next()).await.unwrap().unwrap();
+            let given = (0..batch.len()).map(|index| batch.position(index)).filter(|position| *position > quiet);
+            positions.extend(given);
+        }
+        let sixth = Position::at("00000005~").plus(1);
+        assert_eq!(positions.contains(&sixth), ordinal == 0, "{positions:?}");
+        assert!(positions.contains(&position(6).plus(1)), "{positions:?}");
+        assert!(positions.is_sorted());
+    }
+    a.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sink_ahead_of_the_journal_waits_without_a_gap() {
+    let (source, disk) = (Numbers::new(), Faulty::default());
+    let relay = relay(&source, &disk, Ack::Journal, &["a"]);
+    source.with(|state| state.held = Some(9));
+    source.write(20);
+    relay.source("a").keep(&at(7)).await.unwrap();
+    until("the journal has what the source has sent", || source.with(|state| state.released == 9)).await;
+    let (again, credit) = (relay.source("a"), pool());
+    let mut waiting = tokio::spawn(async move { again.tail(&at(13), &credit).await });
+    let early = tokio::time::timeout(Duration::from_millis(300), &mut waiting).await;
+    assert!(early.is_err(), "the stream must not open before the journal reaches its position");
+    source.with(|state| state.held = None);
+    let mut tail = tokio::time::timeout(LONG, waiting).await.unwrap().unwrap().unwrap();
+    take(tail.as_mut(), 13, 20).await;
+    relay.stop().await.unwrap();
+}

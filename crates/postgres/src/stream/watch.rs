@@ -244,7 +244,7 @@ impl Shared {
         self.is_half_full.store(now != Retention::Fine, Ordering::Relaxed);
         let held_back = state.is_held_back(limit);
         let doubled = (held_back && retained < limit.saturating_mul(2))
-            || (self.options.is_relayed && before.doubles_limit(&state, limit));
+            || (self.options.is_journaled && before.doubles_limit(&state, limit));
         let step = Step::of(before.retention, now, doubled);
         *before = LastCheck { retention: now, confirmed: state.confirmed };
         match step {
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn relayed_source_gives_up_on_a_stalled_or_overfull_slot() {
+    fn journaled_source_gives_up_on_a_stalled_or_overfull_slot() {
         let limit = 100;
         for (looks, steps) in [
             (&[(120, 1)][..], &[Step::Warn][..]),

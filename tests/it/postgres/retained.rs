@@ -1,41 +1,16 @@
-//! A single PostgreSQL pipeline whose sink is down. The journal must take over before the source has
-//! retained too much log.
+//! A PostgreSQL pipeline whose sink is down. From half of `max_retained` on, the source may forget what the journal has.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, Command, Stdio};
+use std::io::Write as _;
 use std::time::Instant;
 
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::figure;
+use driftless_testkit::sqlite::Locked;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
 const LIMIT: u64 = 64 << 20;
-
-/// Blocks all other writers of a SQLite file until dropped.
-struct Locked(Child);
-
-impl Locked {
-    fn new(database: &SqliteDb) -> Self {
-        let mut command = Command::new("sqlite3");
-        command.args(["-batch", "-bail", "-cmd", ".timeout 20000"]).arg(database.file());
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let input = child.stdin.as_mut().unwrap();
-        input.write_all(b"begin immediate;\nselect 'locked';\n").unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line.trim(), "locked");
-        Self(child)
-    }
-}
-
-impl Drop for Locked {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
 
 struct Setting {
     source: PgDb,
@@ -47,13 +22,13 @@ struct Setting {
 impl Setting {
     fn new() -> Self {
         let settings = ["max_wal_size=64MB", "min_wal_size=32MB", "autovacuum=off"];
-        let server = pg::own("overflow", &settings);
-        let source = PgDb::create(server, "overflow", &items(200));
-        let site = Site::new("overflow", "");
+        let server = pg::own("retained", &settings);
+        let source = PgDb::create(server, "retained", &items(200));
+        let site = Site::new("retained", "");
         let sink = SqliteDb::at(site.folder().join("dst"));
         site.configure(&format!(
             "name: s\nsrc: {{ type: postgresql, conn_string: {:?} }}\ndst: {{ type: sqlite, path: {:?} }}\n\
-             max_retained: 64MiB\n",
+             max_retained: 64MiB\njournal: {{ enabled: true }}\n",
             source.url(),
             sink.folder
         ));
@@ -84,10 +59,6 @@ impl Setting {
     fn until(&self, what: &str, is: impl FnMut() -> bool) {
         self.site.wait(what, PATIENCE, is);
     }
-
-    fn journal(&self) -> Option<i32> {
-        self.site.run("journal ls", &[]).code
-    }
 }
 
 #[test]
@@ -97,13 +68,9 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
     let (site, source, sink) = (&setting.site, &setting.source, &setting.sink);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert_eq!(setting.journal(), Some(2), "the pipeline has no journal yet");
-    let refused = site.run("journal ls", &[]).stderr;
-    assert!(refused.contains("reads its source without a journal until the destination is far behind"), "{refused}");
 
-    let locked = Locked::new(sink);
+    let locked = Locked::by_another_process(&sink.file(), "begin immediate");
     setting.write(40);
-    setting.until("the journal takes over", || site.log().contains("driftless now copies through the journal"));
     setting.until("the source is released", || setting.retained().is_some_and(|bytes| bytes < LIMIT / 4));
     let mut most = 0;
     for _ in 0..5 {
@@ -114,29 +81,17 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
             retained < LIMIT / 2
         });
     }
-    figure("P8", "overflow", format!("140 MiB of log while the sink is away, at most {} MiB kept", most >> 20));
-    assert_eq!(setting.journal(), Some(0));
+    figure("P8", "retained", format!("140 MiB of log while the sink is away, at most {} MiB kept", most >> 20));
     program.kill();
     let gone = Instant::now();
     drop(locked);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    figure("P8", "overflow-back", format!("caught up {:.1} s after a kill", gone.elapsed().as_secs_f64()));
+    figure("P8", "retained-back", format!("caught up {:.1} s after a kill", gone.elapsed().as_secs_f64()));
     assert_eq!(site.status()["gaps"], 0, "{}", site.log());
     let now = now_us();
     assert_same(&source.dump(now), &sink.dump(now));
     assert_eq!(site.done("journal verify", &[])["sound"], true);
-    assert!(program.stop(PATIENCE).success());
-
-    // The sink has caught up, so the journal is dropped and the source is read directly again.
-    let program = site.start("run", &[]);
-    source.put(&items(1)[0]);
-    site.until_caught_up(PATIENCE);
-    assert!(site.log().contains("driftless reads the source directly again"), "{}", site.log());
-    assert_eq!(setting.journal(), Some(2));
-    assert_eq!(site.status()["gaps"], 0);
-    let now = now_us();
-    assert_same(&source.dump(now), &sink.dump(now));
     assert!(program.stop(PATIENCE).success());
     assert!(!site.log().contains("dropping it"), "the slot was dropped: {}", site.log());
     assert!(site.done("drop-slot", &[])["what"].as_str().unwrap().contains("is removed"));
