@@ -18,6 +18,7 @@ mod claimed_lanes;
 pub mod clock;
 pub mod diff;
 pub mod flow;
+mod key_hash;
 pub mod lane;
 pub mod phase;
 pub mod pipeline;

@@ -1,12 +1,11 @@
 //! A digest of the keys of a copy. It shows whether another program has added or removed keys since `clone` finished
 //! the copy.
 
-use std::hash::BuildHasher;
-
 use driftless_core::convert::Converter;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Row};
-use foldhash::fast::FixedState;
+
+use crate::key_hash::key_hash;
 
 /// A digest of a set of keys, independent of their order. Items that expire are left out, because they disappear by
 /// themselves.
@@ -42,11 +41,10 @@ impl std::fmt::Display for KeyDigest {
     }
 }
 
-/// Returns the hash of a row's key, or `None` for a row that the digest leaves out. The seed is fixed, because the
-/// digest is stored.
+/// Returns the hash of a row's key, or `None` for a row that the digest leaves out.
 fn hash(row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<Option<u64>> {
     if row.table.is_pseudo() || converter.expires(row, from_sink)? {
         return Ok(None);
     }
-    Ok(Some(FixedState::with_seed(0x636f_7079).hash_one((row.table.name.as_str(), row.key))))
+    Ok(Some(key_hash(&row.table.name, row.key)))
 }

@@ -1,10 +1,10 @@
 //! Assigns each key to a lane. Pure.
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use driftless_core::model::{Batch, Op, PartitionId, Position};
-use foldhash::fast::FixedState;
+
+use crate::key_hash::key_hash;
 
 /// The part of a batch for one lane. A share without changes still advances the lane's position.
 #[derive(Clone, Debug)]
@@ -40,19 +40,18 @@ pub enum Work {
 /// number of lanes has changed.
 pub struct Router {
     lanes: usize,
-    hasher: FixedState,
 }
 
 impl Router {
     /// Creates a router for `lanes` lanes.
     pub fn new(lanes: u16) -> Self {
-        Self { lanes: usize::from(lanes), hasher: FixedState::with_seed(0x6c61_6e65) }
+        Self { lanes: usize::from(lanes) }
     }
 
     /// Returns the lane of a key.
     pub fn lane(&self, table: &str, key: &[u8]) -> usize {
         // Only the remainder is used, and it is smaller than the number of lanes.
-        (self.hasher.hash_one((table, key)) % self.lanes as u64) as usize
+        (key_hash(table, key) % self.lanes as u64) as usize
     }
 
     /// Splits a batch into shares, one for each lane, in the order of the lanes. `keep` has the indices of the changes
@@ -76,11 +75,11 @@ impl Router {
 mod tests {
     use super::*;
 
-    /// `foldhash` does not promise the same hashes in its next version. If a key moved to a lane that is further ahead,
+    /// The numbers come from the reference implementation of XXH64. If a key moved to a lane that is further ahead,
     /// that lane would drop the key's changes as already applied.
     #[test]
     fn keys_stay_in_their_lanes_after_an_upgrade() {
         let lanes = [0, 3, 7, 12, 40, 300].map(|length| Router::new(u16::MAX).lane("kv", &vec![b'k'; length]));
-        assert_eq!(lanes, [41_024, 19_721, 1_020, 29_201, 59_635, 60_371]);
+        assert_eq!(lanes, [56_169, 48_658, 41_302, 33_193, 34_337, 24_939]);
     }
 }

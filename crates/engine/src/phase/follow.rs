@@ -88,6 +88,7 @@ pub(crate) async fn run(
     let mut tasks = SideTasks::new(claimed, &handoff, &plan, requester);
     loop {
         advance_and_release(claimed, tail, &handoff).await?;
+        assert!(tasks.comparer.is_some() || claimed.dispatcher.window.is_none(), "a window must end with its comparer");
         // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
         // still list them.
         if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
@@ -210,6 +211,8 @@ impl<'p> SideTasks<'p> {
             }
             Wakeup::Compared(tally) => {
                 self.comparer = None;
+                // The last window is still open if its step found no difference, or failed.
+                claimed.dispatcher.window = None;
                 let requester = self.requester.take();
                 if let Consistency::Walking { generation } = self.consistency {
                     finish_resync(claimed, generation, tally, requester)?;
