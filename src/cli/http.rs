@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
@@ -22,6 +22,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -91,7 +92,7 @@ impl Dashboard {
     }
 
     fn histories(&self) -> MutexGuard<'_, Vec<History>> {
-        self.histories.lock().unwrap_or_else(PoisonError::into_inner)
+        self.histories.lock()
     }
 
     fn metrics(&self) -> String {

@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -16,6 +16,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Batch;
 use driftless_engine::pipeline::Keep;
 use driftless_teleport::filter::classes::{self, Class};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::ops::local::Local;
@@ -47,7 +48,7 @@ impl Keep for Replaced {
         for row in indices.iter().map(|&index| rows.row(index)) {
             text += &line(row.key, &self.bodies.value(row)?.unwrap_or_default());
         }
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.lock();
         let path = self.local.file(FILE);
         let failed = |error: std::io::Error| {
             Error::transient(format!("cannot save replaced items in {}", path.display())).because(error)

@@ -12,7 +12,9 @@ pub fn reach(_name: &str) {}
 /// Stops the process if this is the passage that the environment names.
 #[cfg(all(feature = "failpoints", target_os = "linux"))]
 pub fn reach(name: &str) {
-    use std::sync::{LazyLock, Mutex, PoisonError};
+    use std::sync::LazyLock;
+
+    use parking_lot::Mutex;
 
     /// The chosen failpoint, and how many passages are left until the stop.
     static CHOSEN: LazyLock<Option<(String, Mutex<i64>)>> = LazyLock::new(|| {
@@ -22,7 +24,7 @@ pub fn reach(name: &str) {
     });
 
     let Some((_, left)) = CHOSEN.as_ref().filter(|(chosen, _)| chosen == name) else { return };
-    let mut left = left.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut left = left.lock();
     *left -= 1;
     if *left == 0 {
         // With the id of the process, Linux would give the signal to the main thread, and this one would run on.

@@ -1,6 +1,5 @@
 //! The contract of a store: reads the current rows of a source or a sink, for copies, comparisons and repairs.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use crate::model::{Batch, Position, Table};
@@ -33,13 +32,13 @@ pub struct Stamp {
 /// Returns the name of a range of keys: `<from>..<to>` in hexadecimal. The range includes the key `from` and excludes
 /// the key `to`. If `from` or `to` is empty, the range is unbounded at that end.
 pub fn between(from: &[u8], to: &[u8]) -> String {
-    format!("{}..{}", hex(from), hex(to))
+    format!("{}..{}", hex::encode(from), hex::encode(to))
 }
 
 /// Returns the two keys in a name that [`between`] made, or `None` for any other name.
 pub fn bounds(name: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let (from, to) = name.split_once("..")?;
-    Some((unhex(from)?, unhex(to)?))
+    Some((hex::decode(from).ok()?, hex::decode(to).ok()?))
 }
 
 impl Range {
@@ -53,20 +52,6 @@ impl Range {
     pub fn start_of(&self, part: &Self) -> Option<Vec<u8>> {
         Some(bounds(part.name.strip_prefix(self.name.strip_suffix("..")?)?)?.0)
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to a string does not fail");
-        text
-    })
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect::<Option<Vec<u8>>>()?;
-    rest.is_empty().then_some(bytes)
 }
 
 /// Reads the current rows of a source or a sink.

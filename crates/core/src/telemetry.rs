@@ -6,10 +6,9 @@
 
 pub mod waits;
 
-use std::sync::Mutex;
-
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -113,7 +112,7 @@ pub fn start_metrics() -> Result<PrometheusHandle> {
     static HANDLE: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
     // Keep the lock during the installation. Otherwise two callers at once would each install a recorder, and the
     // second one fails.
-    let mut started = HANDLE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut started = HANDLE.lock();
     if let Some(handle) = &*started {
         return Ok(handle.clone());
     }

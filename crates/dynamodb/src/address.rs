@@ -3,12 +3,13 @@
 //! The client chooses the address for each request, by region, account and settings. So the address is known only when
 //! a request is sent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_sdk_dynamodb::config::interceptors::BeforeTransmitInterceptorContextRef;
 use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
 use driftless_aws::parts;
 use hyper_util::client::proxy::matcher::Matcher;
+use parking_lot::Mutex;
 
 /// The address of a client's last request, without its path.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +18,7 @@ pub struct LastAddress(Arc<Mutex<Option<String>>>);
 impl LastAddress {
     /// Returns the address, and the proxy if there is one; `None` before the first request.
     pub fn name(&self) -> Option<String> {
-        let url = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let url = self.0.lock().clone()?;
         Some(match proxy(&url, &Matcher::from_env()) {
             Some(proxy) => format!("{url} through the proxy {proxy}, which an environment variable sets"),
             None => url,
@@ -44,7 +45,7 @@ impl Intercept for LastAddress {
         _: &mut ConfigBag,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let url = parts(context.request().uri()).map(|(scheme, address)| format!("{scheme}://{address}"));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = url;
+        *self.0.lock() = url;
         Ok(())
     }
 }

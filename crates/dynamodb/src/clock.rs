@@ -1,11 +1,12 @@
 //! Reads DynamoDB's clock: every answer of the service contains the time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_sdk_dynamodb::config::interceptors::BeforeDeserializationInterceptorContextRef;
 use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use driftless_core::error::Result;
+use parking_lot::Mutex;
 
 use crate::connect::Access;
 
@@ -32,7 +33,7 @@ pub struct Clock(Arc<Mutex<Option<i64>>>);
 impl Clock {
     /// Returns the time of the last answer, in seconds since the Unix epoch; `None` if the answer had no time.
     pub fn second(&self) -> Option<i64> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
@@ -49,7 +50,7 @@ impl Intercept for Clock {
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let date = context.response().headers().get("date");
         let date = date.and_then(|date| DateTime::from_str(date, DateTimeFormat::HttpDate).ok());
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = date.map(|date| date.secs());
+        *self.0.lock() = date.map(|date| date.secs());
         Ok(())
     }
 }

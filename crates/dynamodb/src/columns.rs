@@ -1,12 +1,13 @@
 //! Shows the items of a raw table as columns. Each key attribute has its own column. The column `item` holds all other
 //! attributes as DynamoDB JSON, because the items of one table may have different attributes. Pure.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::convert::columns::{Columns, Description, Type, bytes};
 use driftless_core::error::Result;
 use driftless_core::model::{Row, Table};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::body::{
@@ -32,7 +33,7 @@ impl Columns for DynamoColumns {
     }
 
     fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let (_, keys) = match &mut *last {
             Some(known) if Arc::ptr_eq(&known.0, table) => known,
             other => other.insert((Arc::clone(table), Keys::raw(&Shape::decode(&table.shape)?))),

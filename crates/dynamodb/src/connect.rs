@@ -6,7 +6,7 @@
 
 use std::fmt::Debug;
 use std::future::Future;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aws_config::SdkConfig;
@@ -18,6 +18,7 @@ use driftless_aws::{Account, endpoint, find, parts};
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::timing::Limits;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -102,12 +103,12 @@ impl Access {
     pub fn set_capacity(&self, read: Option<i64>, write: Option<i64>) {
         let burst = if read.is_some() { BURST } else { Duration::ZERO };
         self.reads().limit(self.options().max_read_units(read), burst);
-        *self.0.write_units.lock().unwrap_or_else(PoisonError::into_inner) = write;
+        *self.0.write_units.lock() = write;
     }
 
     /// Returns the table's write capacity in units a second, from its latest description; `None` if it has no limit.
     pub fn write_units(&self) -> Option<i64> {
-        *self.0.write_units.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.write_units.lock()
     }
 
     /// Returns the rate limit for writing items.
@@ -237,7 +238,7 @@ impl Access {
     /// unavailable when the request was sent (`asked`), and the request took at least [`GIVE_UP_AFTER`] to fail. So a
     /// process that restarts while the source is down can apply its journal without waiting for many timeouts.
     pub fn should_give_up(&self, asked: Instant, is_unavailable: bool) -> bool {
-        let mut unavailable_since = self.0.unavailable_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unavailable_since = self.0.unavailable_since.lock();
         if !is_unavailable {
             *unavailable_since = None;
             return false;

@@ -4,10 +4,10 @@
 //! within the limit again. When the service throttles, all users of one [`RateLimit`] pause longer before each request.
 //! Every request that succeeds makes the pause a little shorter.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use driftless_core::backoff::jitter;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The first pause after the service throttled.
@@ -80,7 +80,7 @@ impl RateLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

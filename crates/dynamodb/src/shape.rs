@@ -4,10 +4,11 @@
 //! The description is stored as JSON in the source's `Table`. Fields that were added after the first release are
 //! optional, and are written only if set. So each release can read the descriptions of every other release. Pure.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::item::EXPIRES;
@@ -193,7 +194,7 @@ impl Expiries {
     /// # Errors
     /// As [`Shape::decode`].
     pub fn get(&self, table: &Arc<Table>) -> Result<Expiry> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if let Some((_, found)) = known.iter().rev().find(|(held, _)| Arc::ptr_eq(held, table)) {
             return Ok(found.clone());
         }

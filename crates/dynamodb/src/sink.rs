@@ -8,13 +8,14 @@
 //! created later, from the source's description. driftless never deletes the checkpoint table, even if it is empty:
 //! another stream might be writing its first record just then. An empty table costs nothing.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredStream, Target};
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, StreamId, Table};
 use driftless_core::sink::Limits;
+use parking_lot::Mutex;
 
 use crate::connect::Access;
 use crate::describe::describe;
@@ -66,8 +67,8 @@ impl Tables {
         self.access.options().layout == Layout::Raw
     }
 
-    fn id(&self) -> std::sync::MutexGuard<'_, String> {
-        self.id.lock().unwrap_or_else(PoisonError::into_inner)
+    fn id(&self) -> parking_lot::MutexGuard<'_, String> {
+        self.id.lock()
     }
 
     /// Returns the id of the data table. It is empty if the table does not exist.

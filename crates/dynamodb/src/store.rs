@@ -10,12 +10,13 @@
 //! Each page begins right after the last key of the page before. All pages are strongly consistent, but they do not
 //! show the table at one moment.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Layout, Position, Steps, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store, between, bounds};
+use parking_lot::Mutex;
 
 use crate::body::Attributes;
 use crate::connect::Access;
@@ -69,7 +70,7 @@ impl DynamoStore {
     }
 
     fn described(&self, shape: &Shape) -> Result<Arc<Table>> {
-        let mut described = self.described.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut described = self.described.lock();
         if let Some(table) = &*described
             && Shape::decode(&table.shape)?.equals_ignoring_capacity(shape)
         {

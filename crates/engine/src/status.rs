@@ -1,10 +1,11 @@
 //! The status that a running pipeline publishes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{Checkpoint, Micros};
+use parking_lot::{Mutex, MutexGuard};
 
 /// What a pipeline is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -171,12 +172,12 @@ impl Shared {
 
     /// Returns the data to compute the lag.
     pub(crate) fn lag(&self) -> MutexGuard<'_, Lag> {
-        self.0.lag.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.0.lag.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, Status> {
         // If another thread has panicked while it held the lock, the status is still readable.
-        self.0.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.0.status.lock()
     }
 }
 

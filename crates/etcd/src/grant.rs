@@ -10,7 +10,6 @@
 //! keys under them. An unused lease ends by itself.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,11 +18,11 @@ use driftless_core::model::Micros;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::connect::Cluster;
 use crate::connect::lease::{SECOND, wall};
-use crate::lock;
 
 /// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
 /// five seconds, a dozen leases cover all heartbeats that Teleport writes in a minute.
@@ -90,24 +89,24 @@ impl Grants {
     /// Returns the leases whose end was last confirmed before the Raft term `term`, each with its intended end. An
     /// election may have extended them since.
     pub fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
-        let tracked = lock(&self.tracked);
+        let tracked = self.tracked.lock();
         tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
     }
 
     /// Records that the lease still had its planned expiry time in the Raft term `term`.
     pub fn confirm(&self, lease: i64, term: u64) {
-        if let Some((_, seen)) = lock(&self.tracked).get_mut(&lease) {
+        if let Some((_, seen)) = self.tracked.lock().get_mut(&lease) {
             *seen = (*seen).max(term);
         }
     }
 
     /// Forgets a lease that has no keys any more.
     pub fn untrack(&self, lease: i64) {
-        lock(&self.tracked).remove(&lease);
+        self.tracked.lock().remove(&lease);
     }
 
     fn track(&self, lease: i64, bucket: Bucket, term: u64, now: Micros) {
-        let mut tracked = lock(&self.tracked);
+        let mut tracked = self.tracked.lock();
         if tracked.len() >= MAX_TRACKED {
             tracked.retain(|_, (bucket, _)| *bucket > now / SECOND);
         }
@@ -125,7 +124,7 @@ impl Grants {
         let mut missing = Vec::new();
         {
             // ORDERING: Relaxed, see `observe_term`.
-            let (cache, now, term) = (lock(&self.cache), Instant::now(), self.term.load(Ordering::Relaxed));
+            let (cache, now, term) = (self.cache.lock(), Instant::now(), self.term.load(Ordering::Relaxed));
             let usable = |granted: &&Granted| now.duration_since(granted.at) < USED_FOR && granted.term >= term;
             for bucket in buckets {
                 match cache.get(bucket).filter(usable) {
@@ -153,7 +152,7 @@ impl Grants {
         let (lease, term) = (answer.id(), answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
         self.observe_term(term);
         self.track(lease, bucket, term, now);
-        let mut cache = lock(&self.cache);
+        let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
             cache.retain(|_, granted| at.duration_since(granted.at) < USED_FOR);
         }
@@ -166,7 +165,7 @@ impl Grants {
 
     /// Drops these leases from the cache, so that no new key uses them. Call this if etcd says that one is gone.
     pub fn forget(&self, leases: &HashMap<Bucket, i64>) {
-        lock(&self.cache).retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
+        self.cache.lock().retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
     }
 }
 

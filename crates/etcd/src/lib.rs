@@ -49,7 +49,7 @@ mod txn;
 mod version;
 mod watch;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 pub use connect::Cluster;
 use driftless_core::endpoint::Registration;
@@ -72,7 +72,3 @@ pub const REGISTRATION: Registration = Registration {
     raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
     events: None,
 };
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -5,20 +5,18 @@
 //! comparisons. To find the limit for bytes, we send one oversized request: the server's error names the limit. If we
 //! cannot measure a limit, we assume etcd's default.
 
-use std::sync::Mutex;
-
 use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
 use driftless_core::sink::Limits;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn};
+use parking_lot::Mutex;
 
 use crate::connect::Cluster;
 use crate::fault::{Cause, cause};
 use crate::ledger::{
     SLOTS, {self},
 };
-use crate::lock;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
@@ -62,12 +60,12 @@ pub struct MeasuredLimits {
 impl MeasuredLimits {
     /// Returns the measured limits, or etcd's defaults if they were not measured.
     pub fn max_txn(&self) -> TxnSize {
-        lock(&self.max_txn).unwrap_or(ETCD_DEFAULT)
+        self.max_txn.lock().unwrap_or(ETCD_DEFAULT)
     }
 
     /// Measures the limits, unless they are known.
     pub async fn learn(&self, cluster: &Cluster) -> Result<()> {
-        if lock(&self.max_txn).is_some() {
+        if self.max_txn.lock().is_some() {
             return Ok(());
         }
         let max_txn = TxnSize { ops: ops(cluster).await?, bytes: bytes(cluster).await? };
@@ -81,7 +79,7 @@ impl MeasuredLimits {
         if max_txn.bytes < MAX_TXN.bytes {
             self.largest.limit(max_txn.bytes.saturating_sub(cluster.options().prefix.len()));
         }
-        lock(&self.max_txn).get_or_insert(max_txn);
+        self.max_txn.lock().get_or_insert(max_txn);
         Ok(())
     }
 
@@ -100,7 +98,7 @@ impl MeasuredLimits {
     /// again. Otherwise the byte limit drops to half the size of the commit.
     pub fn shrink(&self, too_many: bool, txn_size: TxnSize) {
         let known = self.max_txn();
-        *lock(&self.max_txn) = match too_many {
+        *self.max_txn.lock() = match too_many {
             true => None,
             false => Some(TxnSize { bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10), ..known }),
         };

@@ -5,14 +5,16 @@
 //! the reader reads the row again, because another write may have given the key a newer lease.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op};
 use driftless_core::telemetry;
 use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
 use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
+use parking_lot::Mutex;
 
+use crate::body;
 use crate::connect::lease::{
     LeaseEnd, Leases, {self},
 };
@@ -20,7 +22,6 @@ use crate::connect::{Cluster, MAX_ANSWER, Reply};
 use crate::fault::{Cause, cause};
 use crate::layout::Keys;
 use crate::page_bounds::{Answer, Branches};
-use crate::{body, lock};
 
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
@@ -81,7 +82,7 @@ impl Reader {
     }
 
     fn guess<T>(&self, f: impl FnOnce(&mut Estimates) -> T) -> T {
-        f(&mut lock(&self.guess))
+        f(&mut self.guess.lock())
     }
 
     /// Asks for the cluster's identity and its newest revision.
@@ -118,7 +119,7 @@ impl Reader {
         bytes: usize,
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
-        let branch = lock(&self.branches).take(from);
+        let branch = self.branches.lock().take(from);
         loop {
             let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, MAX_KEYS));
             let until = branch.until(from, end);
@@ -128,7 +129,7 @@ impl Reader {
                     let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
                     self.learn(&rows);
                     let keys = rows.first().zip(rows.last()).map(|(first, last)| (&first.key[..], &last.key[..]));
-                    let next = lock(&self.branches).next(branch, Answer { until, keys, more, count }, end);
+                    let next = self.branches.lock().next(branch, Answer { until, keys, more, count }, end);
                     return Ok((rows, next));
                 }
                 Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {

@@ -89,9 +89,7 @@ impl Key {
 }
 
 fn hex(text: &str) -> Option<[u8; KEY]> {
-    let digits: Vec<u8> = text.chars().map(|c| c.to_digit(16).map(|d| d as u8)).collect::<Option<_>>()?;
-    let bytes: Vec<u8> = digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
-    bytes.try_into().ok()
+    hex::decode(text).ok()?.try_into().ok()
 }
 
 /// Decodes a key from standard or URL-safe base64. The unused bits of the last digit must be zero. Otherwise several

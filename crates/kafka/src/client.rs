@@ -3,18 +3,15 @@
 //! librdkafka reconnects by itself, so a call to a broker that cannot be reached only times out. The cause arrives
 //! separately, as an event. [`Context`] keeps the last such event for the error message.
 
-use std::sync::Mutex;
-
 use driftless_core::error::{Error, Result};
 use driftless_core::source::Fut;
 use driftless_core::timing::Timing;
 use driftless_core::yaml::Secret;
+use parking_lot::Mutex;
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
-
-use crate::lock;
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
@@ -90,7 +87,7 @@ impl<T: Send + Sync> ClientContext for Context<T> {
         // These two codes say nothing about the cause.
         let names_cause = |code: &Code| !matches!(code, Code::AllBrokersDown | Code::PartitionEOF);
         if let Some(code) = error.rdkafka_error_code().filter(names_cause) {
-            let mut last = lock(&self.last_error);
+            let mut last = self.last_error.lock();
             // A broker closes the connection after it has refused a login. Keep the refusal.
             if is_refusal(code) || !last.as_ref().is_some_and(|(code, _)| is_refusal(*code)) {
                 *last = Some((code, reason.to_owned()));
@@ -108,7 +105,7 @@ impl<T> Context<T> {
 
     /// Forgets the last error. Call this after a request has succeeded.
     pub(crate) fn forget(&self) {
-        lock(&self.last_error).take();
+        self.last_error.lock().take();
     }
 
     /// Translates the error of a call. If the call only timed out, uses the last error event, which names the cause.
@@ -117,7 +114,7 @@ impl<T> Context<T> {
             code(error),
             Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::MessageTimedOut
         );
-        match lock(&self.last_error).clone().filter(|_| is_vague) {
+        match self.last_error.lock().clone().filter(|_| is_vague) {
             Some((code, reason)) => of_code(attempt, code, &reason),
             None if is_vague => Error::transient(format!("cannot {attempt}: Kafka does not answer")),
             None => of_code(attempt, code(error), &error.to_string()),

@@ -6,15 +6,15 @@
 
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
+use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use crate::lock;
 use crate::state::{LogPosition, TableId};
 use crate::topic::reader::{
     Reader, {self},
@@ -70,12 +70,12 @@ impl Index {
 
     /// Makes later reads wait for the records up to `ends`, which this process has committed.
     pub(crate) fn note_committed(&self, ends: &[LogPosition]) {
-        ends.clone_into(&mut lock(&self.written));
+        ends.clone_into(&mut self.written.lock());
     }
 
     /// Reads all records that are committed now, and then calls `read` with the rows.
     pub(crate) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
-        let mut slot = lock(&self.rows);
+        let mut slot = self.rows.lock();
         let metadata = self.topic.read()?;
         let lineage = |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
@@ -86,14 +86,14 @@ impl Index {
                 Rows { topic, file, reader: None, metadata, used: Some(Instant::now()) }
             }
         };
-        let written = lock(&self.written).clone();
+        let written = self.written.lock().clone();
         rows.catch_up(&self.partitions, &written)?;
         read(slot.insert(rows))
     }
 
     /// Drops the file if it has been unused for [`MAX_IDLE`].
     pub(crate) fn drop_if_idle(&self) {
-        if let Ok(mut slot) = self.rows.try_lock() {
+        if let Some(mut slot) = self.rows.try_lock() {
             slot.take_if(|rows| rows.used.is_some_and(|used| used.elapsed() > MAX_IDLE));
         }
     }

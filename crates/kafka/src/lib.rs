@@ -33,7 +33,7 @@ mod state;
 mod store;
 mod topic;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::endpoint::Registration;
 use driftless_core::model::Backend;
@@ -51,7 +51,3 @@ pub const REGISTRATION: Registration = Registration {
     raw: None,
     events: None,
 };
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -24,7 +24,7 @@ use crate::topic::reader::{
     Reader, Step, {self},
 };
 use crate::topic::{Metadata, Topic};
-use crate::{client, lock, store};
+use crate::{client, store};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -228,7 +228,7 @@ impl Tail for KafkaTail {
     /// never reads that offset back.
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         let log_position = upto.iter().find_map(|(_, position)| LogPosition::of(position));
-        if let (Some(group), Some(log_position)) = (&*lock(&self.partition.topic.group), log_position) {
+        if let (Some(group), Some(log_position)) = (&*self.partition.topic.group.lock(), log_position) {
             group.applied(self.partition.index, log_position.offset);
         }
         Box::pin(async { Ok(()) })

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -16,6 +16,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use driftless_core::error::{Error, Fault, Result};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl Budget {
         let permit = self.memory.acquire_many(needed).await.expect("the semaphore is never closed");
         if let Some(rate) = self.rate {
             let due = {
-                let mut next = self.next_read.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut next = self.next_read.lock();
                 let due = Instant::now().max(*next);
                 *next = due + Duration::from_secs_f64(bytes as f64 / rate as f64);
                 due
@@ -125,7 +126,7 @@ impl Drop for Busy<'_> {
 
 impl Copier {
     fn busy(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.busy.lock()
     }
 
     /// Copies an object of the source, unless the destination already has an object of that name.

@@ -153,11 +153,7 @@ fn of_text(kind: Type, value: &[u8]) -> Option<Json> {
         Type::Boolean => (form == "t").into(),
         Type::Int16 | Type::Int32 | Type::Int64 => form.parse::<i64>().ok()?.into(),
         Type::Float | Type::Double => serde_json::Number::from_f64(form.parse().ok()?)?.into(),
-        Type::Bytes => {
-            let pairs = form.strip_prefix("\\x")?.as_bytes().chunks(2);
-            let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-            bytes(&pairs.map(byte).collect::<Option<Vec<u8>>>()?)
-        }
+        Type::Bytes => bytes(&hex::decode(form.strip_prefix("\\x")?).ok()?),
         Type::Date => in_utc(&format!("{form} 00:00"))?.div_euclid(DAY).into(),
         Type::Time => in_utc(&format!("1970-01-01 {form}"))?.into(),
         Type::Timestamp => in_utc(form)?.into(),

@@ -231,9 +231,11 @@ fn broken(what: &str) -> Error {
 fn bytea(value: Value<'_>) -> Result<Cow<'_, [u8]>> {
     match value {
         Value::Binary(bytes) => Ok(Cow::Borrowed(bytes)),
-        Value::Text(text) => {
-            text.strip_prefix(b"\\x").and_then(unhex).map(Cow::Owned).ok_or_else(|| broken("a bytea is not in hex"))
-        }
+        Value::Text(text) => text
+            .strip_prefix(b"\\x")
+            .and_then(|digits| hex::decode(digits).ok())
+            .map(Cow::Owned)
+            .ok_or_else(|| broken("a bytea is not in hex")),
         Value::Null | Value::Unchanged => Err(broken("key or value is missing")),
     }
 }
@@ -243,16 +245,6 @@ fn hex(bytes: &[u8]) -> Vec<u8> {
     let digit = |nibble: u8| char::from_digit(u32::from(nibble), 16).map_or(b'?', |digit| digit as u8);
     let digits = bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]);
     b"\\x".iter().copied().chain(digits).collect()
-}
-
-/// Converts hexadecimal digits to bytes. `None` if `hex` is not an even number of digits.
-fn unhex(hex: &[u8]) -> Option<Vec<u8>> {
-    let digit = |d: u8| char::from(d).to_digit(16).and_then(|d| u8::try_from(d).ok());
-    let (pairs, rest) = hex.as_chunks::<2>();
-    if !rest.is_empty() {
-        return None;
-    }
-    pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect()
 }
 
 fn revision_of(value: Value<'_>) -> Result<Uuid> {

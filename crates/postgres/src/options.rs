@@ -125,7 +125,7 @@ fn object_name(stream: &str) -> String {
     name.truncate(NAME_MAX - HASH_DIGITS - 1);
     let digest = Sha256::digest(stream.as_bytes());
     name.push('_');
-    name.extend(digest.iter().take(HASH_DIGITS / 2).map(|byte| format!("{byte:02x}")));
+    name.push_str(&hex::encode(&digest[..HASH_DIGITS / 2]));
     name
 }
 

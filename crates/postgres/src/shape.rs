@@ -9,10 +9,11 @@
 //! [`Shape::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
 //! are listed separately, only for creating the table.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Table;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::name::{self, TableName, quoted};
@@ -393,7 +394,7 @@ impl Shapes {
     /// # Errors
     /// The errors of [`Shape::decode`].
     pub fn get(&self, table: &Arc<Table>) -> Result<Arc<Shape>> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if let Some(found) = cache.iter().rposition(|(held, _)| Arc::ptr_eq(held, table)) {
             let shape = Arc::clone(&cache[found].1);
             let last = cache.len() - 1;

@@ -29,7 +29,7 @@ pub mod time;
 mod watch;
 mod writer;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::endpoint::Registration;
 use driftless_core::model::Backend;
@@ -50,7 +50,3 @@ pub const REGISTRATION: Registration = Registration {
     raw: None,
     events: None,
 };
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -24,16 +24,15 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
 
 use driftless_core::error::{Error, Fault, Result};
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::fault::fault;
-use crate::lock;
 use crate::watch::{FileId, Signature, Watch, beside};
 
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
@@ -98,7 +97,7 @@ impl Reader {
 
     /// Reads the file's current signature, without a lock on the database.
     pub fn signature(&self) -> Result<Signature> {
-        let signature = lock(&self.state).watch.signature();
+        let signature = self.state.lock().watch.signature();
         signature.map_err(|error| Error::transient(format!("cannot open {}", self.file.display())).because(error))
     }
 
@@ -129,7 +128,7 @@ impl Reader {
             return Err(Error::transient(format!("cannot {attempt}: another process has just opened the file")));
         }
         if !before.is_wal() && result.as_ref().err().is_none_or(|error| error.fault() != Fault::Transient) {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.kept.len() < KEPT {
                 state.kept.push((before.file, connection));
             }
@@ -139,7 +138,7 @@ impl Reader {
 
     fn connection(&self, before: &Signature, open_mode: &OpenMode, attempt: &str) -> Result<Connection> {
         if !before.is_wal() {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.kept.retain(|(file, _)| *file == before.file);
             if let Some((_, connection)) = state.kept.pop() {
                 return Ok(connection);
@@ -191,7 +190,7 @@ impl Reader {
     }
 
     fn tables(&self, connection: &Connection, inside: &Signature) -> rusqlite::Result<Tables> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(schema) = inside.schema() else { return tables(connection) };
         if let Some((file, known, found)) = state.tables
             && (file, known) == (inside.file, schema)

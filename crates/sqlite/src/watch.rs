@@ -17,10 +17,10 @@ use std::fs::{
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::lock;
+use parking_lot::Mutex;
 
 /// Identifies a file by its inode and its creation time, whatever its path is. Device numbers change with a reboot, so
 /// they are left out.
@@ -158,7 +158,7 @@ fn cached_descriptor<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, me
 }
 
 fn descriptor(path: &Path, key: Key) -> io::Result<(Key, Arc<File>)> {
-    let mut files = lock(&FILES);
+    let mut files = FILES.lock();
     if let Some(file) = files.get(&key) {
         return Ok((key, Arc::clone(file)));
     }

@@ -230,7 +230,7 @@ fn pins(pairs: &Value) -> Vec<String> {
         let certificate = CertificateDer::from_pem_slice(&pem).ok()?;
         let parsed = ParsedCertificate::try_from(&certificate).ok()?;
         let hash = digest(&SHA256, &parsed.subject_public_key_info());
-        Some(hash.as_ref().iter().fold("sha256:".to_owned(), |pin, byte| format!("{pin}{byte:02x}")))
+        Some(format!("sha256:{}", hex::encode(hash)))
     };
     pairs.as_array().into_iter().flatten().filter_map(pin).collect()
 }

@@ -4,12 +4,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use driftless_core::backoff;
 use driftless_core::model::Micros;
 use driftless_objects::layout::is_session;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::ops::wall_clock;
@@ -59,7 +59,7 @@ pub(super) struct Backlog {
 
 impl Announcements {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds the recording of a session. Ignores `session` if it is not a valid session id.

@@ -9,7 +9,7 @@ pub mod once;
 pub mod run;
 mod schedule;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::names;
@@ -64,7 +64,7 @@ impl ObjectRoute {
             budget: Budget::new(pipeline.memory, pipeline.max_rate),
             uploads: local.file("uploads"),
             created: Box::new(move |object: &Object| count(&counted.0, &counted.1, 1, object.size)),
-            busy: Mutex::default(),
+            busy: Default::default(),
         });
         let timing = config.timing;
         let folder = |path| Folder::new(path, layout, timing.periods.settle);

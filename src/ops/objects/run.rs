@@ -2,7 +2,7 @@
 //!
 //! Once both sides have answered, no error ends the pipeline. The status shows it, and the pipeline retries.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::backoff;
@@ -20,6 +20,7 @@ use driftless_objects::transfer::Copier;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -148,7 +149,7 @@ async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest:
 
 impl Follower<'_> {
     fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedule.lock()
     }
 
     /// Returns the number of announced recordings that are not copied yet.
@@ -207,7 +208,7 @@ impl Follower<'_> {
     async fn list_after(&self, after: String, listing: Listing) -> Tally {
         let (route, saved) = (self.route, Mutex::new(Instant::now()));
         let progress = |tally: &Tally| {
-            let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut saved = saved.lock();
             if listing == Listing::Full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
                 route.local.save_cursor(&tally.done);
@@ -336,7 +337,7 @@ impl Handler for RunHandler {
                 Request::Stop => Ok(json!(self.halt.send_replace(true))),
                 // The client has copied the missing objects itself. A listing brings the status up to date.
                 Request::Repair => {
-                    self.schedule.lock().unwrap_or_else(PoisonError::into_inner).force_full_listing();
+                    self.schedule.lock().force_full_listing();
                     Ok(json!({}))
                 }
                 Request::Head => Err(Error::config("cannot report a position: this pipeline copies objects")),

@@ -1,7 +1,9 @@
 //! Limits a stream's view of a destination to its own slice of the keys. The streams of the other slices write the
 //! other keys, so this stream must neither treat them as foreign data nor remove them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Endpoint, Extension};
 use crate::error::Result;
@@ -34,7 +36,7 @@ struct Sliced {
 
 impl Sliced {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Returns the store of the whole destination. Opens it again if the source's tables have changed.

@@ -5,8 +5,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// LIMIT: how long a wait lasts before it is logged. In the first minute, the log line repeats at this interval.
 const LOG_AFTER: Duration = Duration::from_secs(10);
@@ -140,7 +142,7 @@ fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
 }
 
 fn lock() -> MutexGuard<'static, Waits> {
-    WAITS.lock().unwrap_or_else(PoisonError::into_inner)
+    WAITS.lock()
 }
 
 #[cfg(test)]

@@ -327,7 +327,7 @@ impl<'a> Section<'a> {
         if name != entry.key.name {
             return Err(self.context.error(entry.key.line, format!("`{name}`{} {MISSING_SPACE}", self.location)));
         }
-        let near = known.iter().map(|key| (distance(name, key), *key)).min().filter(|(far, _)| *far <= 2);
+        let near = known.iter().map(|key| (strsim::levenshtein(name, key), *key)).min().filter(|(far, _)| *far <= 2);
         let hint = match near {
             Some((_, key)) => format!("did you mean `{key}`?"),
             None => format!("known keys are {}", known.join(", ")),
@@ -360,20 +360,4 @@ impl Scalar {
             Self::Int(value) => value.to_string(),
         }
     }
-}
-
-/// Returns the edit distance (Levenshtein) between two words.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, left) in a.chars().enumerate() {
-        let mut diagonal = i;
-        row[0] = i + 1;
-        for (j, right) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(left != *right);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }

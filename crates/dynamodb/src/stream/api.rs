@@ -5,13 +5,14 @@
 //! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
 
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescription, StreamStatus};
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Fault, Result};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::lenient;
@@ -144,7 +145,7 @@ impl Streams {
     /// Waits until DescribeStream may be called again.
     async fn wait_for_turn(&self) {
         let at = {
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next.lock();
             let at = (*next).max(Instant::now());
             *next = at + APART;
             at

@@ -10,7 +10,7 @@
 //! the source may be gone when the next process starts.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use driftless_core::convert::{Converter, Heartbeat};
@@ -21,6 +21,7 @@ use driftless_core::model::{
 use driftless_core::pages::Pages;
 use driftless_core::source::{AskPromotion, Fut};
 use driftless_core::store::{Range, Store};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::Clock;
 use crate::flow::ended_partitions::Step;
@@ -356,7 +357,7 @@ impl Guard {
     }
 
     fn seen(&self) -> MutexGuard<'_, KnownHeartbeats> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 }
 

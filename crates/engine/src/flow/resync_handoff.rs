@@ -6,11 +6,11 @@
 //! then closes the window, writes the rows whose keys did not change, and tells the comparer which rows to reread.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position};
 use driftless_core::telemetry::waits::waiting;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use crate::flow::dispatcher::Dispatcher;
@@ -102,7 +102,7 @@ impl Handoff {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Request>> {
-        self.request.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.request.lock()
     }
 }
 

@@ -7,7 +7,9 @@
 //! The lanes and `follow` run at the same time, so they share a lock. Otherwise `follow` could declare the sink
 //! consistent while a lane still reads a row, and the tail would later overwrite that row with older values.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The state that the lanes share with `follow`. All clones share one state.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +30,7 @@ pub struct Reading(ReadAhead);
 
 impl ReadAhead {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers that a lane begins to read source rows. Returns `None` if the sink is consistent. The lane must not

@@ -9,7 +9,6 @@
 //! Only the cluster's leader can answer these requests, so we send at most `budget` of them a second.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,10 +18,10 @@ use etcd_client::LeaseTimeToLiveOptions;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::connect::Cluster;
-use crate::lock;
 
 /// How long [`Leases::ends_within`] waits before it retries a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -55,7 +54,7 @@ impl LeaseCache {
 
     /// Drops all cached answers.
     pub(crate) fn forget(&self) {
-        lock(&self.known).clear();
+        self.known.lock().clear();
     }
 }
 
@@ -125,7 +124,7 @@ impl Leases {
         let mut open = Vec::new();
         {
             let cache = self.0.cache();
-            let (known, now) = (lock(&cache.known), Instant::now());
+            let (known, now) = (cache.known.lock(), Instant::now());
             for lease in leases {
                 match known.get(lease) {
                     Some(known) if now < known.stale => drop(answers.insert(*lease, known.ends)),
@@ -143,7 +142,7 @@ impl Leases {
     /// Asks when one lease ends, and caches the answer. `keys`: also asks which stored keys are under the lease.
     pub async fn ask(&self, lease: i64, keys: bool) -> Result<(i64, LeaseInfo)> {
         let cache = self.0.cache();
-        let wait = lock(&cache.limiter).next(Instant::now());
+        let wait = cache.limiter.lock().next(Instant::now());
         tokio::time::sleep_until(wait).await;
         let options = keys.then(|| LeaseTimeToLiveOptions::new().with_keys());
         let asked = self.0.ask("read when a lease ends", |mut live| {
@@ -155,7 +154,7 @@ impl Leases {
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
         let ends = if left < 0 { LeaseEnd::Gone } else { LeaseEnd::At(end(wall()?, left), granted) };
-        let mut known = lock(&cache.known);
+        let mut known = cache.known.lock();
         let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
         if known.len() >= MAX_CACHED {
             let now = Instant::now();

@@ -9,7 +9,7 @@
 
 pub(crate) mod lease;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
@@ -17,6 +17,7 @@ use etcd_client::{
     Channel, Client, ConnectOptions, Error as ClientError, GetOptions, GetResponse, KvClient, ResponseHeader, Txn,
     TxnResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
@@ -25,8 +26,8 @@ use crate::connect::lease::LeaseCache;
 use crate::fault::{Cause, cause, fault, timed_out};
 use crate::layout::Keys;
 use crate::options::Options;
+use crate::tls;
 use crate::version::{OLDEST, STATUS_ROOT_ONLY, Version};
-use crate::{lock, tls};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub const MAX_ANSWER: usize = 32 << 20;
@@ -213,7 +214,7 @@ impl Cluster {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0.state)
+        self.0.state.lock()
     }
 
     /// Drops a connection, so that the next request goes to another peer.

@@ -3,18 +3,20 @@
 //! The cluster applies a commit only while this writer still owns the lane. A retry sends the same transaction, except
 //! that new leases replace those that have expired.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use driftless_core::conditional::{Answer, Lane};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Claim, Commit, Op, StreamId, shown};
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::body::Body;
 use crate::connect::lease::wall;
 use crate::fault::{Cause, cause};
 use crate::layout::Keys;
+use crate::lease_repair;
 use crate::ledger::{
     LaneNames, {self},
 };
@@ -22,7 +24,6 @@ use crate::limits::{TxnSize, stored};
 use crate::read::ranges;
 use crate::sink::Prefix;
 use crate::txn::Folded;
-use crate::{lease_repair, lock};
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
 /// for at least a second, so a few retries are enough.
@@ -165,7 +166,7 @@ impl EtcdLane {
             return;
         }
         let (prefix, fence) = (Arc::clone(&self.prefix), self.fence());
-        let mut repair_task = lock(&self.repair_task);
+        let mut repair_task = self.repair_task.lock();
         // Dropping the old set aborts an earlier repair.
         *repair_task = JoinSet::new();
         repair_task.spawn(async move {

@@ -1,13 +1,11 @@
 //! The state that a source and its running tail share: the revision that the watch must reach, whether the leases were
 //! read since the start, and warnings for the operator.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use driftless_core::model::Position;
+use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::lock;
 
 /// What a source and its running tail share. There is one for each source.
 #[derive(Default)]
@@ -32,7 +30,7 @@ impl Shared {
     pub(super) fn begin(&self, newest: i64) -> u64 {
         // After a restore from a backup, the cluster may never reach the old `target` revision. So lower it.
         self.target.send_if_modified(|target| std::mem::replace(target, newest.min(*target)) > newest);
-        *lock(&self.delivered) = None;
+        *self.delivered.lock() = None;
         self.reading.send_replace(true);
         // ORDERING: Relaxed: other threads get the tail's number from the caller, not from this counter.
         self.tails.fetch_add(1, Ordering::Relaxed) + 1
@@ -56,7 +54,7 @@ impl Shared {
         if self.is_last(tail) {
             self.overdue(0);
             self.set_watch_warning(None);
-            *lock(&self.delivered) = None;
+            *self.delivered.lock() = None;
         }
         self.set_pending(tail, false);
     }
@@ -80,12 +78,12 @@ impl Shared {
     }
 
     pub(super) fn set_delivered(&self, position: &Position) {
-        *lock(&self.delivered) = Some(position.clone());
+        *self.delivered.lock() = Some(position.clone());
     }
 
     /// Returns the last position that the running tail delivered.
     pub(crate) fn delivered(&self) -> Option<Position> {
-        lock(&self.delivered).clone()
+        self.delivered.lock().clone()
     }
 
     pub(super) fn overdue(&self, leases: usize) {
@@ -94,7 +92,7 @@ impl Shared {
     }
 
     pub(super) fn set_watch_warning(&self, warning: Option<String>) {
-        *lock(&self.watch_warning) = warning;
+        *self.watch_warning.lock() = warning;
     }
 
     /// Returns a warning for the operator, if there is a problem. `budget`: how many requests about leases are allowed
@@ -109,6 +107,6 @@ impl Shared {
                  out why the destination is slow"
             ));
         }
-        lock(&self.watch_warning).clone()
+        self.watch_warning.lock().clone()
     }
 }

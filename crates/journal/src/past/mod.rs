@@ -18,13 +18,14 @@ mod tail;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{Checkpoint, Micros, Position};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use self::base::{Base, base};
@@ -93,7 +94,7 @@ impl Past {
 
     /// Returns the last error from reading the journal, if there was one.
     pub fn last_error(&self) -> Option<Error> {
-        let last_error = self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_error = self.0.last_error.lock();
         last_error.as_ref().map(|(fault, text)| Error::new(*fault, text.clone()))
     }
 }
@@ -111,7 +112,7 @@ impl Shared {
     fn record_error(&self, error: Error) -> Error {
         let fault = if error.fault() == Fault::PositionLost { Fault::Corrupt } else { error.fault() };
         let text = error.to_string();
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((fault, text.clone()));
+        *self.last_error.lock() = Some((fault, text.clone()));
         Error::new(fault, text)
     }
 }

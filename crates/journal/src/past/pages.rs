@@ -4,12 +4,13 @@
 //! Invariant: the store refuses to look up a single row. A row that is missing in the snapshot may still exist at the
 //! source, so the answer "not found" could be wrong.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Position, Steps, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
+use parking_lot::Mutex;
 
 use super::span_reader::add_tables;
 use crate::reader::{Fetched, Reader};
@@ -64,7 +65,7 @@ impl Pages {
     fn fill(&self, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
         let inner = &*self.0;
         let (frame, row) = parse_cursor(after)?;
-        let left = inner.open.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let left = inner.open.lock().take();
         let mut walk = match left {
             Some((at, walk)) if at == *after => walk,
             _ => Walk::open(&inner.disk, &inner.keys, frame.max(inner.snapshot.began))?,
@@ -91,7 +92,7 @@ impl Pages {
         if let Some(last) = last {
             let at = Position::at(last);
             batch.mark(at.clone());
-            *inner.open.lock().unwrap_or_else(PoisonError::into_inner) = Some((at, walk));
+            *inner.open.lock() = Some((at, walk));
         }
         Ok(batch)
     }

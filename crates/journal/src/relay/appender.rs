@@ -10,7 +10,7 @@
 //! The appender also writes the pages of a snapshot, one at a time. They share the fsync of the changes around them, so
 //! a snapshot adds no wait to a change. The appender refuses a snapshot that would take half of the disk's free space.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, select};
@@ -18,11 +18,11 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op};
 use driftless_core::telemetry::names;
 use metrics::gauge;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::flusher::Flusher;
 use super::hub::Hub;
-use super::lock;
 use crate::segment::segments;
 use crate::{Cursor, Disk, Eviction, Held, Holder, Retained, Retention, Writer};
 
@@ -254,7 +254,7 @@ impl Appender {
     /// limits. If the disk is full, set `full`: then the oldest segment may be removed even if the journal is within
     /// its limits. The value of `full` says whether to do so even if a snapshot or a reader needs that segment.
     fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
-        let _alone = lock(&self.cursor_lock);
+        let _alone = self.cursor_lock.lock();
         let needs = self.hub.needs();
         for (name, sequence) in &needs {
             // If this position cannot be saved, the journal keeps more than necessary, which does no harm. If the disk

@@ -1,9 +1,10 @@
 //! Tests when the journal forgets partitions that have ended, and what that means for its destinations.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::tests::{LONG, pool, settings, until};
@@ -45,7 +46,7 @@ impl Chain {
     }
 
     fn unname(&self, count: usize) {
-        *self.0.unnamed.lock().unwrap() = count;
+        *self.0.unnamed.lock() = count;
     }
 }
 
@@ -72,7 +73,7 @@ impl Source for Chain {
             for (partition, _, upto, _) in batches(*self.0.written.borrow()) {
                 head.advance(&partition, &upto);
             }
-            let unnamed: Vec<PartitionId> = (0..*self.0.unnamed.lock().unwrap()).map(partition).collect();
+            let unnamed: Vec<PartitionId> = (0..*self.0.unnamed.lock()).map(partition).collect();
             head.retain(|partition| !unnamed.contains(partition));
             Ok(head)
         })
@@ -84,8 +85,8 @@ impl Source for Chain {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
-            self.0.opened.lock().unwrap().push(from.clone());
-            let unnamed = *self.0.unnamed.lock().unwrap();
+            self.0.opened.lock().push(from.clone());
+            let unnamed = *self.0.unnamed.lock();
             let ended = *self.0.written.borrow() / EACH;
             if let Some(shard) = (unnamed..ended).find(|shard| !from.names(&partition(*shard))) {
                 return Err(Error::position_lost(format!("nothing is known of {shard}: {from}")));
@@ -235,8 +236,8 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
         drop(tail);
         relayed.stop().await.unwrap();
     }
-    assert_eq!(source.0.opened.lock().unwrap().len(), 3);
-    let opened = source.0.opened.lock().unwrap().clone();
+    assert_eq!(source.0.opened.lock().len(), 3);
+    let opened = source.0.opened.lock().clone();
     assert!(opened[1..].iter().all(|from| from.len() <= 4), "the journal continued from its own end: {opened:?}");
     // A destination was restored from a backup and does not know these partitions. It cannot continue, but the journal
     // can.

@@ -2,16 +2,16 @@
 //! journal) and the followers (feed the pipelines). It holds the ring (the newest batches), the end of the journal, and
 //! why the capture ended.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::Error;
 use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
 use driftless_core::telemetry::waits::Waiting;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::frame_index::FrameIndex;
-use super::lock;
 use super::releases::Releases;
 use super::ring::{Ring, Slot};
 use crate::Snapshot;
@@ -106,7 +106,7 @@ impl Hub {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     fn notify(&self) {

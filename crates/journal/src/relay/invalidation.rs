@@ -8,12 +8,13 @@
 //! Invariant: after the gap, an invalidated reader may resume only at a checkpoint in [`ValidStarts`].
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
+use parking_lot::Mutex;
 
-use super::{Relay, blocking, lock};
+use super::{Relay, blocking};
 use crate::Cursor;
 
 /// A destination: the name of its stream, and its checkpoint.
@@ -27,13 +28,13 @@ pub(super) struct ValidStarts(Arc<Mutex<HashMap<String, Checkpoint>>>);
 impl ValidStarts {
     /// Allows the stream `name` to resume at `start`.
     pub(super) fn allow(&self, name: &str, start: &Checkpoint) {
-        lock(&self.0).insert(name.to_owned(), start.tail());
+        self.0.lock().insert(name.to_owned(), start.tail());
     }
 
     /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
     fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
         let Some(reader) = reader.filter(|reader| reader.invalidated) else { return Ok(()) };
-        if lock(&self.0).get(&reader.name).is_some_and(|start| *start == from.tail()) {
+        if self.0.lock().get(&reader.name).is_some_and(|start| *start == from.tail()) {
             return Ok(());
         }
         Err(Error::position_lost(format!(
@@ -48,14 +49,14 @@ impl Relay {
     /// Invalidates all registered readers, because the source's history was replaced. Leaves out `except`, a
     /// destination whose checkpoint is also in the new history.
     pub(super) async fn invalidate_readers(&self, except: Option<Destination<'_>>) -> Result<()> {
-        lock(&self.valid_starts.0).clear();
+        self.valid_starts.0.lock().clear();
         if let Some((name, from)) = except {
             self.valid_starts.allow(name, from);
         }
         let (disk, cursor_lock, except) =
             (self.disk()?, Arc::clone(&self.cursor_lock), except.map(|(name, _)| name.to_owned()));
         blocking("mark the journal's readers after a gap", move || {
-            let _alone = lock(&cursor_lock);
+            let _alone = cursor_lock.lock();
             let mut readers = Cursor::all(&*disk)?;
             readers.retain(|reader| Some(&reader.name) != except.as_ref());
             readers.into_iter().try_for_each(|reader| Cursor { invalidated: true, ..reader }.write(&*disk))
@@ -83,7 +84,7 @@ impl Relay {
         let (disk, cursor_lock, name) = (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
         let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
         blocking("register with the journal", move || {
-            let _alone = lock(&cursor_lock);
+            let _alone = cursor_lock.lock();
             let reader = Cursor::of(&*disk, &name)?;
             valid_starts.check(reader.as_ref(), &from)?;
             if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated) {

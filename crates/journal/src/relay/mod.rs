@@ -103,10 +103,10 @@ pub struct Relay {
     stopping: Notify,
     disk: OnceLock<Arc<dyn Disk>>,
     /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
-    hub: std::sync::Mutex<Option<Arc<Hub>>>,
+    hub: parking_lot::Mutex<Option<Arc<Hub>>>,
     /// Locked while the file of a registered reader is replaced. Two callers at once would overwrite each other's
     /// temporary file.
-    cursor_lock: Arc<std::sync::Mutex<()>>,
+    cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
     /// The error message, if the journal's disk has failed. Then no capture starts any more.
     broken: OnceLock<String>,
@@ -131,10 +131,6 @@ impl Drop for Running {
 async fn blocking<T: Send + 'static>(attempt: &str, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let ended = tokio::task::spawn_blocking(work).await;
     ended.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
-}
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 impl Relay {
@@ -202,8 +198,8 @@ impl Relay {
         Ok(running.as_ref().map(|running| Arc::clone(&running.hub)))
     }
 
-    fn last_hub(&self) -> std::sync::MutexGuard<'_, Option<Arc<Hub>>> {
-        lock(&self.hub)
+    fn last_hub(&self) -> parking_lot::MutexGuard<'_, Option<Arc<Hub>>> {
+        self.hub.lock()
     }
 
     /// Returns the journal's folder, and opens it at the first call. The relay keeps the folder and its lock for as

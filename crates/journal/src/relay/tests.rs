@@ -1,10 +1,11 @@
 //! Tests the relay between a scripted source and the destinations that follow. The disk is in memory.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::*;
@@ -75,7 +76,7 @@ impl Numbers {
     }
 
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        let done = act(&mut self.0.state.lock().unwrap());
+        let done = act(&mut self.0.state.lock());
         self.0.head.send_modify(|_| {});
         done
     }

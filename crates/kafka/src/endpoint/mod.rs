@@ -2,7 +2,7 @@
 
 pub(crate) mod settings;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::columns::ItemColumns;
@@ -14,6 +14,7 @@ use driftless_core::model::{Assignment, Finding, Layout, Micros, Slice};
 use driftless_core::source::Fut;
 use driftless_core::store::Store;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::endpoint::settings::KafkaSettings;
@@ -26,7 +27,7 @@ use crate::source::KafkaSource;
 use crate::store::{Heartbeats, KafkaStore, Role};
 use crate::topic::Topic;
 use crate::topic::group::Group;
-use crate::{BACKEND, admin, convert, lock};
+use crate::{BACKEND, admin, convert};
 
 pub(crate) fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
@@ -116,7 +117,7 @@ impl Extension for TopicSide {
 impl endpoint::Topic for TopicSide {
     fn publish(&self, lag: Duration, complete: Micros) {
         if let Role::Capture(catalog) = &self.role {
-            lock(&catalog.progress).replace((lag, complete));
+            catalog.progress.lock().replace((lag, complete));
         }
     }
 
@@ -132,7 +133,7 @@ impl endpoint::Topic for TopicSide {
         let Role::Applier(partition) = &self.role else {
             return Err(Error::bug("cannot join a consumer group as a capture"));
         };
-        let mut joined = lock(&self.topic.group);
+        let mut joined = self.topic.group.lock();
         let group = match &mut *joined {
             Some(group) => group,
             none => none.insert(Group::join(&self.topic)?),
@@ -141,7 +142,7 @@ impl endpoint::Topic for TopicSide {
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
-        let group = lock(&self.topic.group).clone();
+        let group = self.topic.group.lock().clone();
         Box::pin(async move {
             if let Some(group) = group {
                 group.leave().await;

@@ -5,7 +5,7 @@
 
 mod writer;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::columns::Columns;
@@ -19,13 +19,13 @@ use driftless_core::model::{
 };
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::admin::{
     Admin, {self},
 };
 use crate::index::Index;
-use crate::lock;
 use crate::sink::writer::{KafkaWriter, Transactions};
 use crate::state::{
     LogPosition, State, Stream, TableId, {self},
@@ -221,7 +221,7 @@ impl Sink for KafkaSink {
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
         // Ignore an empty list: it may only mean that the source does not answer.
         if self.catalog.layout == Layout::Raw && !tables.is_empty() {
-            lock(&self.catalog.prepared).replace(tables.to_vec());
+            self.catalog.prepared.lock().replace(tables.to_vec());
         }
         Box::pin(async { Ok(()) })
     }

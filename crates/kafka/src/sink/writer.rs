@@ -7,7 +7,7 @@
 //! After any error the writer is unusable. The next claim makes Kafka end the open transaction. The state then shows
 //! whether that transaction was committed.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -21,6 +21,7 @@ use driftless_core::model::{
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 use foldhash::HashMap;
+use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{
@@ -37,7 +38,7 @@ use crate::state::{
     State, TableId, {self},
 };
 use crate::topic::Topic;
-use crate::{admin, convert, lock};
+use crate::{admin, convert};
 
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -62,7 +63,7 @@ impl ProducerContext for Context<Answers> {
     type DeliveryOpaque = ();
 
     fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
-        let (ends, failed) = &mut *lock(&self.data);
+        let (ends, failed) = &mut *self.data.lock();
         match answer {
             Ok(record) => drop(ends.insert(record.partition(), record.offset() + 1)),
             Err((error, _)) => drop(failed.get_or_insert_with(|| error.clone())),
@@ -121,7 +122,7 @@ impl Transactions {
                 Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
                 Err((error, _)) => {
                     // Unlock before `fault` polls the producer: the delivery callback takes the same lock.
-                    let first = lock(&self.producer.context().data).1.take();
+                    let first = self.producer.context().data.lock().1.take();
                     return Err(self.fault(&first.unwrap_or(error)));
                 }
             }
@@ -150,7 +151,7 @@ impl Transactions {
         while self.producer.in_flight_count() > 0 {
             self.take_answers();
         }
-        let (ends, failed) = std::mem::take(&mut *lock(&self.producer.context().data));
+        let (ends, failed) = std::mem::take(&mut *self.producer.context().data.lock());
         failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
     }
 
@@ -221,7 +222,7 @@ impl Lane {
             let key = format!("{}{id}", state::TABLE);
             self.transactions.send_to_state_topic(&key, state::encode_table(&table).as_bytes())?;
         }
-        if let Some((lag, complete)) = *lock(&self.sink.catalog.progress) {
+        if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
             (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
         }
         self.state.advance(commit.number, &self.record.checkpoint);
@@ -257,7 +258,7 @@ impl Lane {
 
     /// Adds the tables from the last call of `prepare` to the state.
     fn note_tables(&mut self) -> Result<()> {
-        let Some(tables) = lock(&self.sink.catalog.prepared).take() else { return Ok(()) };
+        let Some(tables) = self.sink.catalog.prepared.lock().take() else { return Ok(()) };
         let recorded = self.sink.topic.cached().tables;
         self.state.tables.clear();
         for table in tables {
@@ -436,6 +437,6 @@ impl Writer for KafkaWriter {
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         let lane = Arc::clone(&self.0);
-        client::blocking(move || lock(&lane).commit(&commit))
+        client::blocking(move || lane.lock().commit(&commit))
     }
 }

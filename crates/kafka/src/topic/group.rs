@@ -3,12 +3,13 @@
 //! The member reads no records. Each stream has its own consumer, which starts at the destination's checkpoint.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
 use driftless_core::model::Assignment;
 use driftless_core::timing::Timing;
+use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
@@ -16,7 +17,6 @@ use tokio::sync::watch;
 use crate::client::{
     Context, {self},
 };
-use crate::lock;
 use crate::topic::Topic;
 
 /// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
@@ -120,7 +120,7 @@ impl Group {
     /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
     fn commit(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
         let mut list = TopicPartitionList::new();
-        for (index, offset) in std::mem::take(&mut *lock(&self.applied)) {
+        for (index, offset) in std::mem::take(&mut *self.applied.lock()) {
             drop(list.add_partition_offset(topic, index.into(), Offset::Offset(offset)));
         }
         if list.count() > 0 {
@@ -146,7 +146,7 @@ impl Group {
 
     /// Notes that the destination has all records of a partition before `offset`.
     pub(crate) fn applied(&self, index: u16, offset: i64) {
-        lock(&self.applied).insert(index, offset);
+        self.applied.lock().insert(index, offset);
     }
 
     /// Leaves the group.

@@ -5,13 +5,14 @@ pub(crate) mod group;
 pub(crate) mod reader;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, StreamId, StreamRecord, Table};
 use driftless_core::source::Fut;
 use driftless_core::timing::Timing;
+use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::{Message as _, Offset, TopicPartitionList};
@@ -20,7 +21,6 @@ use crate::client::{
     Connection, Context, {self},
 };
 use crate::format::Format;
-use crate::lock;
 use crate::state::{
     State, TableId, {self},
 };
@@ -193,7 +193,7 @@ impl Topic {
 
     /// Returns the result of the last successful [`Topic::read`].
     pub(crate) fn cached(&self) -> Metadata {
-        lock(&self.cached).clone()
+        self.cached.lock().clone()
     }
 
     /// Runs `work`, which blocks, on a thread of its own.
@@ -208,12 +208,12 @@ impl Topic {
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
     pub(crate) fn read(&self) -> Result<Metadata> {
         let asked = Instant::now();
-        let mut reading = lock(&self.reading);
+        let mut reading = self.reading.lock();
         if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
             let begun = Instant::now();
             reading.last = Some(match self.catch_up(&mut reading) {
                 Ok(()) => {
-                    lock(&self.cached).clone_from(&reading.metadata);
+                    self.cached.lock().clone_from(&reading.metadata);
                     (begun, None)
                 }
                 Err(error) => {

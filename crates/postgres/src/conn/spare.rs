@@ -4,10 +4,11 @@
 //! server process. Sessions are reused only briefly, so driftless still notices a failover or a changed password.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use driftless_core::error::Result;
+use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 /// LIMIT: how long after its login a session may be reused.
@@ -40,14 +41,14 @@ impl<T: Send + 'static> Spare<T> {
         open: impl Future<Output = Result<T>>,
         client: fn(&T) -> &Client,
     ) -> Result<Borrowed<T>> {
-        let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let idle = slot.upgrade().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        let slot = self.0.lock().clone();
+        let idle = slot.upgrade().and_then(|slot| slot.lock().take());
         if let Some(session) = idle.filter(|session| !client(session).is_closed()) {
             return Ok(Borrowed { session, slot });
         }
         let (session, owned) = (Box::pin(open).await?, Arc::default());
         let slot = Arc::downgrade(&owned);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&slot);
+        self.0.lock().clone_from(&slot);
         tokio::spawn(async move {
             tokio::time::sleep(LIFE).await;
             drop(owned);
@@ -60,7 +61,7 @@ impl<T> Borrowed<T> {
     /// Offers the session for reuse. The caller must have ended all its queries and transactions.
     pub fn give_back(self) {
         if let Some(slot) = self.slot.upgrade() {
-            slot.lock().unwrap_or_else(PoisonError::into_inner).replace(self.session);
+            slot.lock().replace(self.session);
         }
     }
 }

@@ -22,7 +22,7 @@ mod tables;
 mod time;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use copy::{Fields, Rows};
@@ -33,6 +33,7 @@ use driftless_core::source::Fut;
 use driftless_core::store::{Range, Stamp, Store};
 use driftless_core::telemetry::waits::Waiting;
 use futures_util::TryStreamExt;
+use parking_lot::Mutex;
 use plan::{Plan, Scratch, field};
 use range::Bounds;
 use reader_cache::{MAX_READERS, ReaderCache};
@@ -170,7 +171,7 @@ impl PgStore {
             View::Copy(shapes) => catalog::counterparts(&client, shapes).await?,
         };
         client.give_back();
-        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut plans = self.plans.lock();
         let mut loaded = Vec::with_capacity(shapes.len());
         for shape in shapes {
             loaded.push(match plans.get(&shape.table().name) {
@@ -185,7 +186,7 @@ impl PgStore {
     /// Logs the tables that cannot be copied, unless the list is the same as last time. Not called if a stream follows
     /// the source, because the stream reports these tables itself.
     fn log_left_out(&self, refused: &[Refusal]) {
-        let mut logged = self.left_out.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.left_out.lock();
         if *logged != *refused {
             *logged = refused.to_vec();
             for refusal in refused {
@@ -209,7 +210,7 @@ impl PgStore {
     }
 
     fn cached_plan(&self, table: &str) -> Option<Arc<Plan>> {
-        self.plans.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
+        self.plans.lock().get(table).cloned()
     }
 
     /// Returns how to read a table; `None` if it does not exist.
@@ -400,7 +401,7 @@ impl PgStore {
         let failed = |error| translate(&error, "export a snapshot for reading");
         holder.batch_execute("begin isolation level repeatable read read only").await.map_err(failed)?;
         let snapshot = holder.query_one_scalar("select pg_catalog.pg_export_snapshot()", &[]).await.map_err(failed)?;
-        let plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let plans = self.plans.lock().clone();
         Ok(Box::new(Self {
             sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some(snapshot)),
             publication: self.publication.clone(),

@@ -217,7 +217,6 @@ fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 impl Part {
     /// Turns a value of a cursor into an SQL literal.
     fn literal(&self, value: &[u8]) -> Option<String> {
-        let hex = |bytes: &[u8]| bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
         Some(match self.form {
             Form::Signed(width) => {
                 let mut wide = [0; 8];
@@ -237,9 +236,9 @@ impl Part {
             Form::Fixed(_) => match self.oid {
                 BOOL => format!("'{}'::pg_catalog.bool", if value == [0] { 'f' } else { 't' }),
                 OID => format!("'{}'::pg_catalog.oid", u32::from_be_bytes(value.try_into().ok()?)),
-                _ => format!("'{}'::pg_catalog.uuid", hex(value)),
+                _ => format!("'{}'::pg_catalog.uuid", hex::encode(value)),
             },
-            Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex(value)),
+            Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex::encode(value)),
             Form::Text => {
                 let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
                 format!("{}::pg_catalog.text", ddl::literal(text))
@@ -326,8 +325,7 @@ mod tests {
             let order = order(&[BYTEA, BYTEA]);
             let (ca, cb) = (cursor(&order, &[&a.0, &a.1]), cursor(&order, &[&b.0, &b.1]));
             prop_assert_eq!(ca.cmp(&cb), a.cmp(&b));
-            let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-            let literals = [&a.0, &a.1].map(|part| format!("'\\x{}'::pg_catalog.bytea", hex(part)));
+            let literals = [&a.0, &a.1].map(|part| format!("'\\x{}'::pg_catalog.bytea", hex::encode(part)));
             prop_assert_eq!(order.literals(&ca).unwrap(), literals);
         }
 

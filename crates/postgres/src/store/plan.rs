@@ -1,10 +1,11 @@
 //! Builds the statements that read one table, and converts its rows.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op, Steps, Table};
+use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -96,7 +97,7 @@ impl Plan {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
         }
-        let mut last_checked = self.last_checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_checked = self.last_checked.lock();
         if last_checked.as_ref().is_some_and(|last| Arc::ptr_eq(last, table)) {
             return Ok(true);
         }

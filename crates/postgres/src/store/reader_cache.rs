@@ -5,9 +5,9 @@
 //! belongs to an abandoned scan, and is dropped.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
 use driftless_core::model::Position;
+use parking_lot::Mutex;
 
 /// LIMIT: readers that are kept, each with its own session. The engine reads eight ranges at a time.
 pub const MAX_READERS: usize = 8;
@@ -29,7 +29,7 @@ impl<T> ReaderCache<T> {
 
     /// Takes the reader of `range`, if the last row that it has read is at `after`.
     pub fn take(&self, range: &str, after: &Position) -> Option<T> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let index = all.iter().position(|open| open.range == range)?;
         let open = all.remove(index)?;
         // A reader at another position is dropped: its scan was abandoned.
@@ -38,7 +38,7 @@ impl<T> ReaderCache<T> {
 
     /// Keeps a reader for the next page of its range. `at` is the position of the last row that it has read.
     pub fn keep(&self, range: &str, at: Position, reader: T) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() == MAX_READERS {
             all.pop_front();
         }

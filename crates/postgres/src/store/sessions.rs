@@ -4,9 +4,10 @@
 //! terminates the query from another session. Otherwise the server would finish a large query whose result is no longer
 //! needed.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::Client;
 
@@ -58,8 +59,7 @@ impl Sessions {
     pub async fn take(&self) -> Result<Lease> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
-        let idle = std::iter::from_fn(|| self.0.idle.lock().unwrap_or_else(PoisonError::into_inner).pop())
-            .find(|member| !member.client.is_closed());
+        let idle = std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.client.is_closed());
         let member = match idle {
             Some(member) => member,
             None => self.connect().await?,
@@ -106,7 +106,7 @@ impl Drop for Lease {
         let Some(member) = self.member.take() else { return };
         if !self.busy {
             if !member.client.is_closed() {
-                self.sessions.0.idle.lock().unwrap_or_else(PoisonError::into_inner).push(member);
+                self.sessions.0.idle.lock().push(member);
             }
             return;
         }

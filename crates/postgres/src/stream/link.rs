@@ -6,9 +6,9 @@
 //! stops reading, and the server must wait. Even then the receiver keeps sending status reports.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Fault};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::wire::Lsn;
@@ -64,7 +64,7 @@ pub(super) struct Link {
 
 impl Link {
     fn state(&self) -> MutexGuard<'_, State> {
-        super::lock(&self.state)
+        self.state.lock()
     }
 
     // The receiver's side.

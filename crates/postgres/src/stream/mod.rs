@@ -25,10 +25,4 @@ mod table_changes;
 mod tail;
 mod watch;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use source::PostgresSource;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -12,12 +12,12 @@
 //! standby's sequences are ahead too, because the primary logs that many values in advance.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::lock;
 use super::relations::Definitions;
 use crate::catalog::SequenceValue;
 use crate::name;
@@ -140,7 +140,7 @@ pub(super) fn spawn_reader(
             match definitions.sequences().await {
                 Ok((at, found)) => {
                     let values = found.values.iter().filter_map(|value| drawn.ahead(value)).collect();
-                    *lock(&reading) = Some((at, values));
+                    *reading.lock() = Some((at, values));
                     for sequence in found.refused.into_iter().filter(|name| warned.insert(name.clone())) {
                         tracing::warn!(
                             "the role may not read sequence {sequence}, so the destination would repeat its values \

@@ -4,21 +4,22 @@
 //! changes from the start position. `receiver` and `tail` read the stream. Invariant: a stream is opened only after
 //! this check, and after the previous replication connection of this process has released the slot.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
+use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 use super::definitions::Catalog;
+use super::partitions;
 use super::receiver::{self, Plan};
 use super::table_changes::{self, Tables};
 use super::tail::PostgresTail;
 use super::watch::Watch;
-use super::{lock, partitions};
 use crate::admin::head::{self, HeadTracker, Identity};
 use crate::admin::{TableName, pin, prove, publication, slot, waits_for};
 use crate::catalog::{self, Need, Scope};
@@ -69,12 +70,12 @@ impl PostgresSource {
 
     async fn identify(&self, conn: &mut ReplicationConn) -> Result<Identity> {
         let identity = head::identify(conn).await?;
-        *lock(&self.identity) = Some(identity.clone());
+        *self.identity.lock() = Some(identity.clone());
         Ok(identity)
     }
 
     async fn known_identity(&self) -> Result<Identity> {
-        let known = lock(&self.identity).clone();
+        let known = self.identity.lock().clone();
         match known {
             Some(identity) => Ok(identity),
             None => self.identify(&mut self.feed.replication().await?).await,
@@ -117,7 +118,7 @@ impl PostgresSource {
         tables.iter_mut().for_each(|(name, table)| table.published = pin.published.fingerprint(name));
         self.watch.pinned(tables, partitions, followed).await;
         let checkpoint = pin.checkpoint(&self.options.slot());
-        *lock(&self.identity) = Some(pin.identity);
+        *self.identity.lock() = Some(pin.identity);
         Ok(checkpoint)
     }
 
@@ -192,7 +193,7 @@ impl PostgresSource {
     /// The server can decode such a transaction only after its end. So after this error, driftless remembers `flushed`.
     /// Streams that begin before the remembered position do not use `streaming`.
     fn may_stream(&self, start: Lsn, flushed: Lsn) -> bool {
-        let mut until = lock(&self.whole_until);
+        let mut until = self.whole_until.lock();
         if self.watch.link().is_some_and(|last| last.decode_failed()) {
             tracing::warn!(
                 stream = self.options.stream,

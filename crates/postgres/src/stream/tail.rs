@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 use super::assemble::Assembler;
 use super::link::{End, Link};
-use super::lock;
 use super::relations::{Definitions, Relations};
 use super::sequences::{LatestReading, spawn_reader};
 use super::spool::{BLOCK, Playback, Spool};
@@ -144,7 +143,7 @@ impl PostgresTail {
             self.assembler.begin(&mut batch);
             self.batch = Some(batch);
         }
-        let reading = lock(&self.sequences).take();
+        let reading = self.sequences.lock().take();
         if let Some((at, values)) = reading {
             self.assembler.add_sequences(at, &values);
         }

@@ -15,19 +15,19 @@
 //!
 //! Invariant: losing the session is never fatal.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::telemetry::names;
 use metrics::gauge;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::link::Link;
-use super::lock;
 use super::partitions::{self, Partitions};
 use super::table_changes::{self, Differences, Tables};
 use crate::admin::slot::{self, Retention, SlotState};
@@ -120,19 +120,19 @@ impl Watch {
 
     /// Starts the task, unless it is running.
     fn start(&self) {
-        let mut task = lock(&self.task);
+        let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             *task = Some(tokio::spawn(run(Arc::clone(&self.shared))));
         }
     }
 
     pub(super) fn link(&self) -> Option<Arc<Link>> {
-        lock(&self.shared.link).clone()
+        self.shared.link.lock().clone()
     }
 
     /// Records the connection of a new tail, and starts the task.
     pub(super) fn tail_opened(&self, link: &Arc<Link>) {
-        *lock(&self.shared.link) = Some(Arc::clone(link));
+        *self.shared.link.lock() = Some(Arc::clone(link));
         self.start();
     }
 
@@ -158,7 +158,7 @@ impl Watch {
 
     /// Returns the problem that an operator must solve, if there is one.
     pub(super) fn problem(&self) -> Option<String> {
-        lock(&self.shared.problem).clone()
+        self.shared.problem.lock().clone()
     }
 
     pub(super) fn is_half_full(&self) -> bool {
@@ -169,7 +169,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if let Some(task) = lock(&self.task).take() {
+        if let Some(task) = self.task.lock().take() {
             task.abort();
         }
     }
@@ -274,7 +274,7 @@ impl Shared {
     async fn check_tables(&self, client: &Client) -> Result<()> {
         // Get the link before reading the catalog. A tail that is opened later is checked by `admit`, and must not be
         // ended here.
-        let link = lock(&self.link).clone();
+        let link = self.link.lock().clone();
         let found = match catalog::find(client, &self.scope, Need::Tail).await {
             // The followed tables no longer exist. Report that: otherwise the source would merely look idle.
             Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
@@ -333,7 +333,7 @@ impl Shared {
             limit,
             "the slot has reached max_retained: dropping the slot, so that the source's disk does not fill"
         );
-        let link = lock(&self.link).clone();
+        let link = self.link.lock().clone();
         if let Some(link) = &link {
             link.request_close();
         }
@@ -363,7 +363,7 @@ impl Shared {
     }
 
     fn end(&self, fault: Fault, why: &str) {
-        let link = lock(&self.link).clone();
+        let link = self.link.lock().clone();
         if let Some(link) = link {
             link.abort(fault, why);
         }
@@ -389,7 +389,7 @@ impl Shared {
         let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty() && diff.attached.is_empty());
         let can_wait = !has_gap && !diff.added.is_empty();
         if !can_wait {
-            *lock(&self.awaited) = None;
+            *self.awaited.lock() = None;
         } else if !self.may_pin(client).await? {
             diff.postpone();
         }
@@ -406,12 +406,12 @@ impl Shared {
     /// If some stay open longer than [`PIN_WAIT`], this function returns false until those have ended. It ignores
     /// transactions that begin later, because a busy server may always have one open.
     async fn may_pin(&self, client: &Client) -> Result<bool> {
-        let awaited = *lock(&self.awaited);
+        let awaited = *self.awaited.lock();
         match awaited {
             Some(number) => pin::have_ended(client, number).await,
             None if pin::is_quick(client, PIN_WAIT).await? => Ok(true),
             None => {
-                *lock(&self.awaited) = pin::next_transaction_id(client).await?;
+                *self.awaited.lock() = pin::next_transaction_id(client).await?;
                 Ok(false)
             }
         }
@@ -419,7 +419,7 @@ impl Shared {
 
     /// Stores the problem that an operator must solve, and logs it once.
     fn set_problem(&self, problem: Option<String>) {
-        let before = std::mem::replace(&mut *lock(&self.problem), problem.clone());
+        let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
         if let Some(what) = problem.filter(|what| before.as_ref() != Some(what)) {
             tracing::error!(stream = self.options.stream, "{what}");
         }

@@ -9,10 +9,11 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use driftless_core::error::{Error, Result};
+use parking_lot::Mutex;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
 use super::sql::Form;
@@ -36,11 +37,11 @@ impl BufferPool {
     const LARGEST: usize = 4 << 20;
 
     fn take(&self) -> Vec<u8> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default()
+        self.0.lock().pop().unwrap_or_default()
     }
 
     fn give(&self, mut buffer: Vec<u8>) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         if kept.len() < Self::KEPT && buffer.capacity() <= Self::LARGEST {
             buffer.clear();
             kept.push(buffer);

@@ -1,12 +1,13 @@
 //! The destination database, shared by the sink and its writers.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use driftless_core::error::Result;
 use driftless_core::model::Layout;
 use driftless_core::store::Store;
+use parking_lot::Mutex;
 
 use crate::shape::Shape;
 use crate::{Endpoint, Options};
@@ -44,25 +45,25 @@ impl Destination {
 
     /// Keeps the store in which writers look up the source's current rows: see [`driftless_core::sink::Sink::attach_source`].
     pub fn attach_source(&self, source: &Arc<dyn Store>) {
-        *self.source.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(source));
+        *self.source.lock() = Some(Arc::clone(source));
     }
 
     /// Returns the store with the source's current rows, if the pipeline can read them. Always `None` in Teleport's
     /// layout, whose items may come from any backend.
     pub fn source(&self) -> Option<Arc<dyn Store>> {
-        let source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
+        let source = self.source.lock();
         source.clone().filter(|_| self.layout == Layout::Raw)
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.
     pub fn record_fit(&self, shape: &Arc<Shape>) {
-        let mut fitted = self.fitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fitted = self.fitted.lock();
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
     /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
     pub fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
-        self.fitted.lock().unwrap_or_else(PoisonError::into_inner).get(table).cloned()
+        self.fitted.lock().get(table).cloned()
     }
 
     /// Returns a counter that rises when driftless creates tables or builds their keys. When it rises, writers look up

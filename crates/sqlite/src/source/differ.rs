@@ -17,14 +17,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Op, Position, Steps, Table};
+use parking_lot::Mutex;
 
 use crate::clock::now;
-use crate::lock;
 use crate::log::{LogPosition, SeenEnd};
 use crate::options::Options;
 use crate::page::Page;
@@ -61,7 +61,7 @@ pub(crate) fn check_item_count(items: usize) -> Result<()> {
 /// Adds the keys of `rows` to the digests, after a first copy or a repair has read these rows. Returns true if any key
 /// was new: the tail must then scan the table again.
 pub(crate) fn add_keys(keys: &Keys, rows: &Rows) -> bool {
-    let (mut keys, mut added) = (lock(keys), false);
+    let (mut keys, mut added) = (keys.lock(), false);
     for (key, _) in rows.iter() {
         if !keys.contains_key(key) {
             keys.insert(key.to_vec(), UNSEEN);
@@ -87,7 +87,7 @@ impl Digests {
         let before = reader.signature()?;
         let mut after = None;
         while let Some(rows) = read(reader, &mut after)? {
-            lock(&digests.keys).extend(rows.iter().map(|(key, body)| (key.to_vec(), digest(body))));
+            digests.keys.lock().extend(rows.iter().map(|(key, body)| (key.to_vec(), digest(body))));
             digests.check()?;
         }
         digests.signature = (reader.signature()? == before && before.is_settled()).then_some(before);
@@ -95,14 +95,14 @@ impl Digests {
     }
 
     fn check(&self) -> Result<()> {
-        check_item_count(lock(&self.keys).len())
+        check_item_count(self.keys.lock().len())
     }
 
     /// Compares the rows of a page with the digests, updates the digests, and returns the differences as changes. The
     /// page covers the keys after `from`, up to its last row. If it is the `last` page, it covers all keys after
     /// `from`.
     fn merge(&self, rows: &Rows, from: Option<&[u8]>, last: bool) -> Vec<Change> {
-        let (mut keys, mut found, mut previous) = (lock(&self.keys), Vec::new(), from);
+        let (mut keys, mut found, mut previous) = (self.keys.lock(), Vec::new(), from);
         for (key, body) in rows.iter() {
             found.extend(remove_between(&mut keys, previous, Some(key)));
             let digest = digest(body);

@@ -14,15 +14,17 @@ mod follow;
 mod tail;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
+use crate::events;
 use crate::log::{LogPosition, SeenEnd, Verdict, judge};
 use crate::open::locate_early;
 use crate::options::{Options, Role};
@@ -32,7 +34,6 @@ use crate::source::differ::{Differ, Digests, Keys, add_keys};
 use crate::source::follow::{Feed, Follower};
 use crate::source::tail::SqliteTail;
 use crate::watch::{FileId, Signature};
-use crate::{events, lock};
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
@@ -65,7 +66,7 @@ pub(crate) struct Shared(Arc<Mutex<SourceState>>);
 
 impl Shared {
     pub(crate) fn lock(&self) -> MutexGuard<'_, SourceState> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Adds the keys of `rows` to the digests of this source. See [`report_read`].
@@ -110,7 +111,7 @@ type WithoutLog = (PathBuf, Weak<Mutex<SourceState>>);
 static WITHOUT_LOG: Mutex<Vec<WithoutLog>> = Mutex::new(Vec::new());
 
 fn without_log() -> MutexGuard<'static, Vec<WithoutLog>> {
-    let mut sources = lock(&WITHOUT_LOG);
+    let mut sources = WITHOUT_LOG.lock();
     sources.retain(|(_, source)| source.strong_count() > 0);
     sources
 }

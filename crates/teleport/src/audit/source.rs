@@ -2,7 +2,7 @@
 //!
 //! If you add a method to [`Source`], [`Tail`] or [`Store`], forward it here.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::convert::Events;
 use driftless_core::error::Result;
@@ -10,6 +10,7 @@ use driftless_core::model::{Batch, Checkpoint, Event, Op, Position, Table};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 use driftless_core::store::{Range, Stamp, Store};
+use parking_lot::Mutex;
 
 use super::conversion::{Conversion, split};
 
@@ -32,7 +33,7 @@ impl SourceWrapper {
 
     /// Calls `announce` for each upload event that the tail reads from now on.
     pub fn announce_to(&self, announce: Announce) {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(announce);
+        self.listeners.lock().push(announce);
     }
 
     /// Wraps the source `inner`, so that its tail announces uploaded session recordings and returns converted rows.
@@ -50,7 +51,7 @@ impl SourceWrapper {
     }
 
     fn announce(&self, batch: &Batch) {
-        let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let listeners = self.listeners.lock();
         if listeners.is_empty() {
             return;
         }

@@ -4,7 +4,7 @@
 //! If you add a method to [`Source`], [`Tail`] or [`Store`], forward it here.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use driftless_core::convert::Bodies;
 use driftless_core::error::Result;
@@ -13,6 +13,7 @@ use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 use driftless_core::store::{Range, Stamp, Store};
 use driftless_core::telemetry;
+use parking_lot::Mutex;
 
 use super::image::{FAMILIES, Image, Pass};
 use super::rules::Rules;
@@ -90,7 +91,7 @@ impl StreamFilter {
         if !unreadable && pass.families.is_empty() {
             return;
         }
-        let mut logged = self.0.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.logged.lock();
         if unreadable && logged.insert(String::new()) {
             telemetry::not_json(stream);
         }
