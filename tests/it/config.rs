@@ -219,7 +219,7 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
         ("journal: yes\n", "line 3: `journal` must be a map of keys, found a boolean"),
         (
             "journal: {span: 3h}\n",
-            "line 3: unknown key `span` in `journal`; known keys are ack, enabled, key, max_bytes, old_keys, retain, snapshot_every",
+            "line 3: unknown key `span` in `journal`; known keys are enabled, key, max_bytes, old_keys, retain, snapshot_every",
         ),
         ("manage:\n  slots: true\n", "line 4: unknown key `slots` in `manage`; did you mean `slot`?"),
         (

@@ -134,7 +134,9 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
         "has",
     ];
     let mut keys = BTreeSet::new();
-    let settings = files(&["crates"], ".rs").into_iter().filter(|file| file.path.ends_with("/settings.rs"));
+    let settings = files(&["crates"], ".rs")
+        .into_iter()
+        .filter(|file| file.path.ends_with("/settings.rs") && !file.path.contains("simulator"));
     for file in files(&["src/config", "crates/core/src/yaml"], ".rs").into_iter().chain(settings) {
         // Keys in tests do not count.
         let text = file.text.split("#[cfg(test)]").next().unwrap();

@@ -53,6 +53,7 @@ fn is_pure(path: &str) -> bool {
             !["audit/sink.rs", "audit/source.rs", "cluster.rs", "filter/wrappers.rs", "init/mod.rs"].contains(&file)
         }
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
+        "objects" => file == "layout.rs",
         "kafka" if file == "state.rs" => true,
         _ => file.starts_with("wire/") || BACKENDS.contains(&name),
     }

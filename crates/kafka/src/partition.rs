@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
-use rdkafka::Message as _;
 
 use crate::admin;
 use crate::state::State;

@@ -1,7 +1,6 @@
 //! `make prove PROVE=6.6`: copies and changes tables with every attribute type, every pair of key types, indexes and
 //! settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
 
-use driftless_core::store::Store as _;
 use driftless_testkit::attributes::{item, keys, put_at, servers, sorted_at, table};
 use driftless_testkit::boto::{Dynamo, bytes, name};
 use driftless_testkit::program::Site;

@@ -1,6 +1,5 @@
 //! A PostgreSQL pipeline whose sink is down. From half of `max_retained` on, the source may forget what the journal has.
 
-use std::io::Write as _;
 use std::time::Instant;
 
 use driftless_testkit::pg;

@@ -333,10 +333,9 @@ fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -
     }
     let held = case.hold();
     // Each round ends at least one frame.
-    for round in 0..5 {
-        let key = format!("/apps/held-{round}");
-        case.write(&case.source.put(&key, "{}", 1));
-        case.until_captured(&key, ack);
+    for round in 1..=5 {
+        case.write(&case.source.put(&format!("/held/{round}"), "{}", 1));
+        case.until_captured(round, ack);
     }
     program.kill();
     let_go(Some(held));
@@ -360,11 +359,11 @@ impl Case {
         assert!(client.wait().unwrap().success());
     }
 
-    /// Waits until the journal has `key`. With [`Ack::Journal`], a PostgreSQL source must also know that.
-    fn until_captured(&self, key: &str, ack: Ack) {
+    /// Waits until the journal has `count` keys under `/held/`. With [`Ack::Journal`], PostgreSQL must know that.
+    fn until_captured(&self, count: usize, ack: Ack) {
         let site = &self.site;
         site.wait("the journal has the change", PATIENCE, || {
-            site.run("journal show", &["--json"]).stdout.contains(key)
+            site.run("journal show", &["--json"]).stdout.matches("/held/").count() >= count
         });
         if let (Side::Pg(db), Ack::Journal) = (&self.source, ack) {
             let end = db.run("select pg_current_wal_lsn()");

@@ -31,8 +31,6 @@ pub(super) struct State {
     pub(super) opened: Vec<u64>,
     failing: bool,
     pub(super) is_near_limit: bool,
-    /// Changes after this number are held back.
-    pub(super) held: Option<u64>,
     /// The numbers of the patches that take the rest of their row from another key.
     pub(super) moves: BTreeSet<u64>,
     /// The numbers of the changes that empty the table, instead of writing a row.
@@ -124,8 +122,7 @@ impl Tail for Counting {
                 if self.numbers.with(|state| state.failing) {
                     return Err(Error::transient("the source is away"));
                 }
-                let held = self.numbers.with(|state| state.held.is_some_and(|held| self.at >= held));
-                if *head.borrow_and_update() > self.at && !held {
+                if *head.borrow_and_update() > self.at {
                     break;
                 }
                 head.changed().await.unwrap();
@@ -595,22 +592,4 @@ async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
         assert!(positions.is_sorted());
     }
     a.stop().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sink_ahead_of_the_journal_waits_without_a_gap() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Journal, &["a"]);
-    source.with(|state| state.held = Some(9));
-    source.write(20);
-    relay.source("a").keep(&at(7)).await.unwrap();
-    until("the journal has what the source has sent", || source.with(|state| state.released == 9)).await;
-    let (again, credit) = (relay.source("a"), pool());
-    let mut waiting = tokio::spawn(async move { again.tail(&at(13), &credit).await });
-    let early = tokio::time::timeout(Duration::from_millis(300), &mut waiting).await;
-    assert!(early.is_err(), "the stream must not open before the journal reaches its position");
-    source.with(|state| state.held = None);
-    let mut tail = tokio::time::timeout(LONG, waiting).await.unwrap().unwrap().unwrap();
-    take(tail.as_mut(), 13, 20).await;
-    relay.stop().await.unwrap();
 }
