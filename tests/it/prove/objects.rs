@@ -137,6 +137,7 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
 }
 
 /// The key that Microsoft has published for the account of its emulator.
+#[cfg(feature = "prove")]
 const AZURITE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
 #[cfg(feature = "prove")]
