@@ -218,7 +218,8 @@ pub async fn warn_of_unread(config: &Config) {
 pub fn advice(folder: &str) -> String {
     format!(
         "no pipeline of this configuration reads the journal {folder}, and it holds secrets such as private keys of \
-         certificate authorities; if no other configuration uses it, delete it: rm -r '{folder}'"
+         certificate authorities; if no other configuration uses it, and no replica lacks its changes, delete it: \
+         rm -r '{folder}'"
     )
 }
 

@@ -139,11 +139,26 @@ impl Log {
 /// Corrupt, if the end of the journal is damaged.
 pub fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
     let Ok(log) = Log::of(config, pipeline) else { return Ok(None) };
-    if driftless_journal::list(&log.disk)?.iter().all(|segment| segment.last < segment.first) {
+    end(&log.disk, &log.keys)
+}
+
+/// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
+pub fn turned_off_ahead(config: &Config, pipeline: &Pipeline, frontier: &Checkpoint) -> Option<PathBuf> {
+    let folder = config.state_dir.join(&pipeline.name).join(FOLDER);
+    if is_journaled(pipeline) || !holds_any(&folder) {
+        return None;
+    }
+    let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
+    let end = end(&disk, &keys(pipeline).ok()?).ok()??;
+    end.iter().any(|(partition, at)| frontier.names(partition) && at > frontier.get(partition)).then_some(folder)
+}
+
+fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
+    if driftless_journal::list(disk)?.iter().all(|segment| segment.last < segment.first) {
         return Ok(None);
     }
-    let through = driftless_journal::Reader::settled(&*log.disk);
-    past::find_point(&log.disk, &log.keys, &past::Bound::End, through).map(|place| Some(place.at))
+    let through = driftless_journal::Reader::settled(&**disk);
+    past::find_point(disk, keys, &past::Bound::End, through).map(|place| Some(place.at))
 }
 
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only

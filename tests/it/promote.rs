@@ -248,9 +248,14 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let all: Vec<Item> = items(5).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("promote-journal", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
+    let site = Site::new("promote-journal", &yaml);
     capture_one_change(&site, |item| source.put(item));
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
+    site.configure(&format!("{yaml}journal: {{ enabled: false }}\n"));
+    let refused = site.run("promote", &["--source-lost"]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("set `enabled: true`"), "{}", refused.stderr);
+    site.configure(&yaml);
     assert_eq!(receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"], true);
     assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))));
 }

@@ -31,7 +31,7 @@ use crate::ops::promote::seal::{drop_slot, release, seal};
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::was_consistent;
-use crate::ops::{owner, status, wall_clock};
+use crate::ops::{owner, shared, status, wall_clock};
 use crate::registry::bodies;
 
 mod catch_up;
@@ -156,6 +156,14 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     if is_lost && seen.is_run_elsewhere(&route, route.timing.limits.long_owner_watch()).await? {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";
         receipt.refusals.push(why.to_owned());
+    }
+    let frontier = record.as_ref().map(StreamRecord::frontier).unwrap_or_default();
+    if is_lost && let Some(folder) = shared::turned_off_ahead(config, pipeline, &frontier) {
+        receipt.refusals.push(format!(
+            "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to apply \
+             its changes, or rename that folder to do without them",
+            folder.display()
+        ));
     }
     if is_cluster {
         receipt.refusals.extend(contents.refusals());
