@@ -260,6 +260,24 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))));
 }
 
+#[test]
+fn a_replica_whose_last_changes_remove_its_authorities_is_not_promoted() {
+    let folder = tempfile::tempdir().unwrap();
+    let source = SqliteDb::create(folder.path().join("src"), &cluster_items());
+    let sink = SqliteDb::at(folder.path().join("dst"));
+    let site = Site::new("promote-wiped", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    capture_one_change(&site, |item| {
+        cluster_items()
+            .iter()
+            .filter(|one| one.key.starts_with("/authorities/"))
+            .for_each(|one| source.delete(&one.key));
+        source.put(item);
+    });
+    let refused = site.run("promote", &["--source-lost"]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("after the source's last"), "{}", refused.stderr);
+    assert_ne!(site.run("gate", &[]).code, Some(0));
+}
+
 /// A lost region may accept connections and say nothing. Each request to it would wait for its timeout.
 #[test]
 #[ignore = "make test-long"]

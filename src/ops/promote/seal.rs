@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Level, Owner, StreamRecord};
+use driftless_core::model::{Layout, Level, Owner, StreamRecord};
 use futures_util::future::try_join_all;
 
 use crate::config::{Config, Pipeline};
@@ -95,6 +95,14 @@ impl LockedCopy<'_> {
         let (name, route) = (&self.pipeline.name, &self.route);
         if has_run {
             self.receipt.contents = contents(route).await?;
+            if route.sink.layout == Layout::Teleport
+                && let Some(why) = self.receipt.contents.refusals().into_iter().next()
+            {
+                return Err(Error::config(format!(
+                    "{name}: after the source's last changes, {why}; with a journal, `driftless restore --at` brings \
+                     back an earlier state"
+                )));
+            }
         }
         let record = fence(route, self.ownership.owner()).await?;
         if record.is_some_and(|record| !status::is_copied_once(&record) && !was_consistent(&record.frontier())) {
