@@ -332,8 +332,8 @@ fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -
         program = case.site.start("capture", &[]);
     }
     let held = case.hold();
-    // Each round ends at least one frame.
-    for round in 1..=5 {
+    // Each round ends at least one frame, and a cut takes up to eight.
+    for round in 1..=8 {
         case.write(&case.source.put(&format!("/held/{round}"), "{}", 1));
         case.until_captured(round, ack);
     }
@@ -351,11 +351,11 @@ fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -
 }
 
 impl Case {
-    /// Writes to the source.
+    /// Writes to the source, in one transaction.
     fn write(&self, sql: &str) {
         use std::io::Write as _;
         let mut client = self.source.client();
-        client.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
+        client.stdin.take().unwrap().write_all(format!("begin; {sql} commit;").as_bytes()).unwrap();
         assert!(client.wait().unwrap().success());
     }
 
