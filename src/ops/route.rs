@@ -374,7 +374,7 @@ fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
     if is_alone { error } else { error.about(format!("pipeline {name}")) }
 }
 
-/// Returns the scope of a stream. Destinations compare its strings with those that earlier releases stored, so their
+/// Returns the scope of a stream. Destinations compare its strings with those that they have stored, so their
 /// form must never change.
 fn scope(pipeline: &Pipeline) -> Scope {
     let (src, dst) = (&*pipeline.src, &*pipeline.dst);

@@ -52,6 +52,21 @@ pub fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     }
 }
 
+/// Fails unless a stored record has the `format` that this version writes.
+///
+/// # Errors
+/// Config, for any other format.
+pub fn refuse_other_format(format: impl Into<i128>) -> Result<()> {
+    let (format, known) = (format.into(), StreamRecord::FORMAT);
+    if format == i128::from(known) {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "cannot read a checkpoint record: it has format {format}, and this driftless knows only format {known}; use \
+         the version that wrote it"
+    )))
+}
+
 /// Fails if the claim's layout differs from `layout`, the layout that the sink has recorded for the stream.
 ///
 /// # Errors

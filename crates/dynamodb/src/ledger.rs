@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, slot_of};
+use driftless_core::ledger::{Takeover, refuse_other_format, slot_of};
 use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamRecord};
 
 use crate::body::Attributes;
@@ -68,7 +68,7 @@ pub struct Stream {
     /// The name of the data table.
     pub table: String,
     /// The service's id of the data table. A new table of the same name has another id. Empty if the table did not
-    /// exist yet, or if an older release wrote the record without this field.
+    /// exist yet.
     pub table_id: String,
     /// The random name of the current generation of lanes (division).
     pub division: String,
@@ -234,14 +234,10 @@ impl Stream {
     /// Reads the record from its item.
     ///
     /// # Errors
-    /// Config if a newer release wrote the record.
+    /// Config if the record has another format.
     pub fn read(item: &Attributes) -> Result<Self> {
         let format = number(item, "Format")?;
-        if format > u64::from(StreamRecord::FORMAT) {
-            return Err(Error::config(format!(
-                "cannot read a checkpoint record: a newer driftless (format {format}) wrote it; use that version"
-            )));
-        }
+        refuse_other_format(format)?;
         Ok(Self {
             format: u32::try_from(format).map_err(|_| broken())?,
             owner: text(item, "Owner")?,
@@ -323,7 +319,7 @@ pub fn read(items: &[Attributes]) -> Result<Option<StoredStream<Own>>> {
             ["at", _, lane, at] => {
                 claimed.entry(number(lane)?).or_default().slots.insert(slot(at)?, read_positions(item)?);
             }
-            // A newer release wrote this record, but did not raise the format. So older releases may ignore the record.
+            // The format allows further records.
             _ => continue,
         }
         own.records.push(record);
@@ -487,7 +483,7 @@ mod tests {
     #[test]
     fn broken_and_newer_records_are_refused() {
         let newer = item(MAIN, &[("Format", n(99))]);
-        assert!(read(&[newer]).err().unwrap().to_string().contains("newer driftless (format 99)"));
+        assert!(read(&[newer]).err().unwrap().to_string().contains("format 99"));
         for broken in [item(MAIN, &[]), item(MAIN, &[("Format", s("1"))]), Attributes::new()] {
             assert!(read(&[broken]).is_err());
         }

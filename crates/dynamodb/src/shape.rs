@@ -1,8 +1,7 @@
 //! Describes a table so that another one can be created like it: its key, indexes, billing, expiry, stream, encryption
 //! and deletion protection.
 //!
-//! The description is stored as JSON in the source's `Table`. Fields that were added after the first release are
-//! optional, and are written only if set. So each release can read the descriptions of every other release. Pure.
+//! The description is stored as JSON in the source's `Table`. Optional fields are written only if set. Pure.
 
 use std::sync::Arc;
 

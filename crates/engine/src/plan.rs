@@ -58,19 +58,10 @@ pub fn source(identity: &str) -> PartitionId {
     StreamMark::Source(&hashed(identity)).id()
 }
 
-/// Returns false if the checkpoints show that the copy came from a source other than `identity`. Normally a mark names
-/// the copied source, but earlier releases wrote no such mark. Then this function checks the partition names, because
-/// some backends include the identity in them.
+/// Returns false if the checkpoints show that the copy came from a source other than `identity`.
 pub fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
-    if marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_))) {
-        return lanes.iter().any(|lane| lane.names(&source(identity)));
-    }
-    let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition.as_str()));
-    let family = |name: &str| name.split_once('/').map(|(family, _)| family.to_owned());
-    let Some(own) = family(identity) else { return true };
-    let mut partitions = names.filter(|name| family(name).as_ref() == Some(&own)).peekable();
-    let is_there = |name: &str| identity.starts_with(name) || name.starts_with(&format!("{identity}/"));
-    partitions.peek().is_none() || partitions.any(is_there)
+    let is_recorded = marks(lanes).any(|(mark, _)| matches!(mark, StreamMark::Source(_)));
+    !is_recorded || lanes.iter().any(|lane| lane.names(&source(identity)))
 }
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
@@ -223,19 +214,12 @@ mod tests {
     }
 
     #[test]
-    fn source_of_a_copy_is_known_by_mark_or_partitions() {
+    fn source_of_a_copy_is_known_by_its_mark() {
         let end = Position::End;
         let (one, other) = ("pg/7/5", "pg/7/55");
         let marked = lane(&[(source(one).as_str(), end.clone()), ("pg/7/55/slot", Position::at("1"))]);
         assert!(may_come_from(std::slice::from_ref(&marked), one) && !may_come_from(&[marked], other));
-        let older = lane(&[("!snapshot/1", end.clone()), ("pg/7/5/slot", Position::at("1"))]);
-        assert!(may_come_from(std::slice::from_ref(&older), one) && !may_come_from(&[older], other));
-        let older = lane(&[("etcd/00ab", Position::at("1"))]);
-        assert!(
-            may_come_from(std::slice::from_ref(&older), "etcd/00ab/prefix") && !may_come_from(&[older], "etcd/00ac")
-        );
-        let older = lane(&[("dynamodb/arn:x/shard", Position::at("1"))]);
-        assert!(may_come_from(&[older], "dynamodb 1234"), "the name of a stream does not contain the table's id");
+
         assert!(may_come_from(&[lane(&[("!clone/1", end)])], one));
     }
 

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::conditional::StoredStream;
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, slot_of};
+use driftless_core::ledger::{Takeover, refuse_other_format, slot_of};
 use driftless_core::model::{Checkpoint, Claim, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 use etcd_client::proto::PbKeyValue;
 use serde::{Deserialize, Serialize};
@@ -201,7 +201,7 @@ impl Lane {
                 self.heartbeat = (number(epoch.as_bytes())?, number(count.as_bytes())?);
             }
             _ if what.starts_with("at/") => self.checkpoint.merge(&positions(&row.value)?),
-            // A newer release wrote this key without raising the format version, so it is safe to ignore.
+            // The format allows further records.
             _ => {}
         }
         Ok(())
@@ -226,18 +226,14 @@ impl Lane {
 /// Reads the record of a stream.
 ///
 /// # Errors
-/// Config if a newer release wrote it.
+/// Config if the record has another format.
 pub fn read_stream(value: &[u8]) -> Result<Stream> {
     #[derive(Deserialize)]
     struct Format {
         format: u32,
     }
     let Format { format } = serde_json::from_slice(value).map_err(|_| broken())?;
-    if format > StreamRecord::FORMAT {
-        return Err(Error::config(format!(
-            "cannot decode a stream's record: it was written by a newer driftless (format {format}); use that version"
-        )));
-    }
+    refuse_other_format(format)?;
     serde_json::from_slice(value).map_err(|_| broken())
 }
 

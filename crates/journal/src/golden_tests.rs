@@ -1,4 +1,4 @@
-//! Tests journals that an earlier release wrote. A change that breaks these tests breaks every existing journal: raise
+//! Tests journals that were written once and kept. A change that breaks these tests breaks every existing journal: raise
 //! the version in `format`, and keep reading this version.
 
 use driftless_core::model::Checkpoint;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Result};
+use driftless_core::ledger::refuse_other_format;
 use driftless_core::model::{
     Checkpoint, LaneRecord, Micros, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord, Table,
     WalkId,
@@ -99,9 +100,7 @@ impl State {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_slice(bytes).map_err(|_| broken())?;
-        if state.format > StreamRecord::FORMAT {
-            return Err(Error::config("a newer driftless has written the capture's state; use that version"));
-        }
+        refuse_other_format(state.format)?;
         if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
     }
 

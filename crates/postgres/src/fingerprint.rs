@@ -16,7 +16,7 @@
 //! - Dropping a column, renaming it or changing its type is not a gap. Such a change stops the stream until an operator
 //!   repeats it at the destination.
 //! - If in doubt, a change counts as a gap.
-//! - A release can read the fingerprints of earlier releases. It compares only parts that both fingerprints have.
+//! - Only parts that both fingerprints have are compared.
 //!
 //! A fingerprint is a text of parts, `<letter>:<value>`, separated by semicolons. Each name in it is hashed to four
 //! hexadecimal digits:

@@ -54,7 +54,7 @@ pub struct Shape {
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
     /// The table's file numbers (`relfilenode`), which change when the server rewrites the table. Empty if the table
-    /// was never rewritten; `None` if an earlier release of driftless recorded the shape. Rewrites matter because they
+    /// was never rewritten; `None` if that is unknown. Rewrites matter because they
     /// move the value of [`Column::older`] from the catalog into the rows.
     pub rewritten: Option<String>,
     /// Fingerprint of the table's entry in the publication, see [`super::admin::publication::State::fingerprint`]. Set

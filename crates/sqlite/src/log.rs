@@ -38,8 +38,8 @@ pub struct SeenEnd {
     pub at: i128,
     /// The file's change counter at that time.
     pub counter: u32,
-    /// The id of the log's oldest row when driftless saw the end of the log; 1 if there was no row yet. `None` if an
-    /// earlier release of driftless stored the position.
+    /// The id of the log's oldest row when driftless saw the end of the log; 1 if there was no row yet. `None` if
+    /// that is unknown, as in a file without events.
     pub first: Option<u64>,
 }
 

@@ -10,7 +10,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{
-    CommitState, LaneState, {self},
+    CommitState, LaneState, refuse_other_format, {self},
 };
 use driftless_core::model::{
     Checkpoint, Claim, LaneRecord, Owner, PartitionId, Position, Scope, StreamId, StreamMark, StreamRecord,
@@ -218,10 +218,8 @@ fn lane(connection: &Connection, stream: &StreamId, lane: u16) -> Result<Option<
         Ok((lane, row.get::<_, u32>(7)?))
     });
     match found.optional().map_err(failed)? {
-        Some((_, format)) if format > StreamRecord::FORMAT => Err(Error::config(format!(
-            "cannot {attempt}: the record was written by a newer driftless (format {format}); use that version"
-        ))),
-        found => Ok(found.map(|(lane, _)| lane)),
+        Some((lane, format)) => refuse_other_format(format).map(|()| Some(lane)),
+        None => Ok(None),
     }
 }
 

@@ -421,12 +421,7 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
         if frontier.covers(head) {
             return Ok(true);
         }
-        if record.format > driftless_core::model::StreamRecord::FORMAT {
-            return Err(Error::config(format!(
-                "cannot read the record of {}: it was written by a newer driftless; use that version to verify",
-                sides.stream
-            )));
-        }
+
         let now = sides.clock.now();
         if frontier != seen {
             seen = frontier;

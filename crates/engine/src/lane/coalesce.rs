@@ -25,9 +25,6 @@ pub(crate) struct Coalescer {
     tables: Vec<Arc<Table>>,
     /// For each change before the last `Op::Clear`: whether a later clear cancelled it. Empty if there was no clear.
     dead: Vec<bool>,
-    /// Index of the last added change, if it is a delete and the first change of its key in this commit. The next
-    /// change may be a patch that moves the deleted row to a new key. The sink still has the row to complete the patch.
-    removed: Option<usize>,
     bytes: usize,
     /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.
     pub(crate) patch_bytes: usize,
@@ -62,7 +59,6 @@ impl Coalescer {
     pub(crate) fn add(&mut self, batch: &Batch, held: u32, at: usize, converter: &dyn Converter) -> Result<bool> {
         let row = batch.row(at);
         let table = self.table(row.table);
-        let removed = self.removed.take();
         let position = u32::try_from(at).expect("a batch holds fewer than 2^32 changes");
         if row.op == Op::Clear {
             self.clear(table);
@@ -72,7 +68,7 @@ impl Coalescer {
         let hash = HASHER.hash_one((table, row.key));
         let found = self.find(hash, table, row.key);
         if row.op == Op::Patch {
-            return self.patch(held, position, &row, table, hash, (found, removed), converter);
+            return self.patch(held, position, &row, table, hash, found, converter);
         }
         match found {
             Some(pick) => {
@@ -84,7 +80,6 @@ impl Coalescer {
             }
             None => {
                 self.enter(hash, table, held, position, &row);
-                self.removed = (row.op == Op::Delete).then(|| self.changes.len() - 1);
             }
         }
         Ok(true)
@@ -103,7 +98,6 @@ impl Coalescer {
             let dead = std::mem::take(&mut self.dead);
             changes.retain(|index| !dead.get(index).copied().unwrap_or(false));
         }
-        self.removed = None;
         self.index.clear();
         self.tables.clear();
         self.bytes = 0;
@@ -118,16 +112,12 @@ impl Coalescer {
         row: &Row<'_>,
         table: u16,
         hash: u64,
-        (found, removed): (Option<usize>, Option<usize>),
+        found: Option<usize>,
         converter: &dyn Converter,
     ) -> Result<bool> {
         let moved = row.from.filter(|from| *from != row.key);
         let older = match moved {
-            // Journals of earlier versions remove the old key before this patch. Ignore that removal: the sink reads
-            // the old row before it removes any.
-            Some(from) => {
-                self.find(HASHER.hash_one((table, from)), table, from).filter(|older| Some(*older) != removed)
-            }
+            Some(from) => self.find(HASHER.hash_one((table, from)), table, from),
             None => found,
         };
         let Some(older) = older else {

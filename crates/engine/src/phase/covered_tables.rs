@@ -44,7 +44,7 @@ fn mark(stamp: &Stamp) -> (PartitionId, Position) {
 /// table's fingerprint from the checkpoint, and `stamp` describes the table now.
 fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
     match mark.boundary() {
-        // An earlier release wrote no fingerprint.
+        // The store knew no fingerprint.
         None => true,
         Some([]) => false,
         Some(before) => str::from_utf8(before).is_ok_and(|before| (stamp.is_continuous)(before, &stamp.fingerprint)),
@@ -119,8 +119,8 @@ fn replace_marks(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)
     if upto.is_empty() { Ok(None) } else { claimed.dispatcher.mark(&old, upto).map(Some) }
 }
 
-/// Returns the table marks to write: those that are missing or outdated in any lane. Earlier releases wrote no table
-/// marks, so for their copies this returns the marks of all tables. Fails if the copy lacks changes.
+/// Returns the table marks to write: those that are missing or outdated in any lane. If the pin has recorded no
+/// table, returns the marks of all tables. Fails if the copy lacks changes.
 fn missing_marks(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
     if !lanes.iter().all(|lane| lane.names(&StreamMark::Table("").id())) {
         return Ok(all_marks(streamed));
@@ -171,18 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn tables_pinned_by_an_earlier_release_are_recorded_as_complete() {
+    fn tables_pinned_without_marks_are_recorded_as_complete() {
         let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
         let upto = missing_marks(&[old.clone(), pinned(&["1"])], &tables(&["1"])).unwrap();
         assert_eq!(upto, [(StreamMark::Table("").id(), Position::End), (StreamMark::Table("1").id(), Position::End)]);
         assert_eq!(missing_marks(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
         let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
         let upto = missing_marks(&[pinned(&["1"])], &now).unwrap();
-        assert_eq!(
-            upto,
-            [(StreamMark::Table("1").id(), Position::at("a"))],
-            "an earlier release wrote no fingerprints"
-        );
+        assert_eq!(upto, [(StreamMark::Table("1").id(), Position::at("a"))], "the fingerprint was unknown");
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! If `open` is false, the lane has no owner: the number of lanes has changed, and no process has claimed it since.
 
 use driftless_core::error::{Error, Result};
+use driftless_core::ledger::refuse_other_format;
 use driftless_core::model::{Checkpoint, LaneRecord, Owner, PartitionId, Scope, StreamId, StreamRecord};
 use tokio_postgres::Client;
 
@@ -44,7 +45,7 @@ const PRESENT: &str = "\
 const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
 /// Returns two flags: whether the tables with the streams' records exist, and whether the heartbeat table exists.
-/// Earlier releases had no heartbeat table; the next claim creates it.
+/// The heartbeat table holds nothing that must last, and the next claim creates it again.
 async fn present(client: &Client) -> Result<(bool, bool)> {
     let row = client.query_one(PRESENT, &[]).await;
     let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
@@ -122,12 +123,7 @@ pub async fn read(client: &Client, stream: &StreamId) -> Result<Option<StreamRec
         from driftless.stream where name = $1";
     let Some(row) = client.query_opt(text, &[&name]).await.map_err(broken)? else { return Ok(None) };
     let (format, lanes): (i32, i32) = (get(&row, 0)?, get(&row, 4)?);
-    if u32::try_from(format).is_ok_and(|format| format > StreamRecord::FORMAT) {
-        return Err(Error::config(format!(
-            "cannot read the records of stream {stream}: they were written by a newer driftless (format {format}); \
-             use that version"
-        )));
-    }
+    refuse_other_format(format)?;
     let count = u16::try_from(lanes).ok().filter(|&count| count > 0).ok_or_else(|| {
         Error::corrupt(format!("cannot read the records of stream {stream}: the number of lanes is invalid: {lanes}"))
     })?;

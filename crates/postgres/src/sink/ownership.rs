@@ -3,9 +3,6 @@
 //! If two streams wrote to one table `kv`, older values would overwrite newer ones. So the transaction of each claim
 //! also records which stream owns the table. The record is a row of `driftless.position`: `stream` is `!held` (not a
 //! valid stream name), `partition` is the table, and `position` is the owning stream.
-//!
-//! Earlier releases wrote no such row, so driftless cannot tell which table their streams write to. While such a stream
-//! exists, driftless refuses a new stream.
 
 use driftless_core::error::Result;
 use driftless_core::ledger;
@@ -22,7 +19,7 @@ const TAKE: &str = "\
     insert into driftless.position as p (stream, lane, partition, position) values ('!held', 0, $1, $2) \
     on conflict (stream, lane, partition) do update set position = excluded.position \
     where p.position = excluded.position or not exists (select from driftless.stream s where s.name = p.position)";
-/// Finds streams other than `$2` that own table `$1`, or may own it: earlier releases did not record the table.
+/// Finds streams other than `$2` that own table `$1`, or may write to it: a forced stream owns no table.
 const NEIGHBOUR: &str = "\
     select s.name from driftless.stream s left join driftless.position p on p.stream = '!held' and p.position = s.name \
     where s.name <> $2 and s.layout not like 'raw %' and (p.partition is null or p.partition = $1)";

@@ -39,12 +39,7 @@ pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, followi
 /// Returns the table's object id. It changes if the table is dropped and created again. See
 /// [`driftless_core::store::Stamp::id`].
 pub(super) fn id(table: &Table) -> Option<String> {
-    let oid = Shape::of(table).ok().map(|shape| shape.oid).filter(|oid| *oid != 0)?;
-    // Earlier releases did not quote names, so they could confuse a table whose name needs quotes with another table.
-    // The `q` makes the id differ from the one that they recorded. So after an upgrade, driftless compares the table
-    // with its copy once.
-    let distinct = if table.name.contains('"') { "q" } else { "" };
-    Some(format!("{oid}{distinct}"))
+    Shape::of(table).ok().filter(|shape| shape.oid != 0).map(|shape| shape.oid.to_string())
 }
 
 /// Returns the error for a table that is not among the store's tables.

@@ -122,8 +122,6 @@ impl Sender<'_> {
         for &index in &sorted.sequences {
             let row = sorted.changes.row(index as usize);
             let name = std::str::from_utf8(row.key).ok().and_then(|name| name.parse::<TableName>().ok());
-            // An earlier release wrote names without quotes. Skip a name that cannot be parsed. The source sends the
-            // sequence again when it next reads all sequences.
             if let (Op::Put, Some(name)) = (row.op, name) {
                 schemas.push(Value::Text(name.schema.as_bytes()))?;
                 names.push(Value::Text(name.name.as_bytes()))?;

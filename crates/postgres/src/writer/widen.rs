@@ -301,7 +301,7 @@ mod tests {
         now.rewritten = Some(String::new());
         assert_eq!(older(&defaulted, &now, None), Some(None));
         now.rewritten = None;
-        assert_eq!(older(&defaulted, &now, None), None, "an earlier release did not record rewrites");
+        assert_eq!(older(&defaulted, &now, None), None, "rewrites are unknown");
         defaulted.older = Some("5".into());
         assert_eq!(older(&defaulted, &now, None), Some(Some("5")));
     }

@@ -496,7 +496,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     let error = sink.claim(&other).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Config, "{error}");
     server.psql(&database, "update driftless.stream set format = 0");
-    assert!(sink.inspect(&StreamId::new(STREAM)).await.unwrap().is_some(), "records of an earlier release are read");
+    assert_eq!(sink.inspect(&StreamId::new(STREAM)).await.unwrap_err().fault(), Fault::Config);
     server.psql(&database, "update driftless.stream set format = 9");
     let error = sink.inspect(&StreamId::new(STREAM)).await.unwrap_err();
     assert!(error.fault() == Fault::Config && error.to_string().contains("format 9"), "{error}");
@@ -1537,7 +1537,7 @@ async fn heartbeats_and_claims_do_not_block_each_other() {
 }
 
 #[tokio::test]
-async fn records_of_an_earlier_release_are_completed_by_the_next_claim() {
+async fn a_dropped_heartbeat_table_is_created_by_the_next_claim() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
