@@ -193,9 +193,7 @@ impl Findings {
         let (source, sink) = (&route.source, &route.sink);
         let needs_scan = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
         let Some((store, limit)) = source.store.as_ref().filter(|_| needs_scan).zip(sink.limit()) else { return };
-        if let Err(error) = sink.measure().await {
-            return self.error("dst", &error);
-        }
+
         let cost = match cost(store.as_ref(), route.converter.as_ref(), sink).await {
             Ok(cost) => cost,
             Err(error) => return self.error("src", &error),

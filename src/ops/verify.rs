@@ -48,7 +48,7 @@ pub async fn verify(
     let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
     sides.source = Arc::new(RemoteHead { inner: sides.source, local: route.local.clone(), frontier });
     sides.live = status::is_running(&route).await?;
-    route.sink.measure().await?;
+
     let verdict = verify::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
     unseen.extend(route.unseen(true).await?);

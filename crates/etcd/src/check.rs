@@ -199,8 +199,8 @@ async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding
         Ok(()) => {
             let TxnSize { ops, bytes } = measured.max_txn();
             let what = format!(
-                "one transaction can hold {ops} operations and {} KiB; driftless splits larger transactions of the \
-                 source, and logs and counts them",
+                "one transaction can hold {ops} operations, and is assumed to hold {} KiB; driftless splits larger \
+                 transactions of the source, and logs and counts them",
                 bytes >> 10
             );
             found.push(Finding::note(what));

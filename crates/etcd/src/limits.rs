@@ -1,15 +1,13 @@
-//! Measures how much one transaction of a cluster can hold. etcd does not report its limits, so we send requests that
-//! exceed them.
+//! How much one transaction of a cluster can hold. etcd does not report its limits.
 //!
-//! These requests change no data. To find the limit for operations, we send transactions with different numbers of
-//! comparisons. To find the limit for bytes, we send one oversized request: the server's error names the limit. If we
-//! cannot measure a limit, we assume etcd's default.
+//! To find the limit for operations, we send small transactions with different numbers of comparisons. The limit for
+//! bytes is the configured one, or else etcd's default. Both drop when the cluster refuses a commit.
 
 use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
 use driftless_core::sink::Limits;
-use etcd_client::{Compare, CompareOp, Error as ClientError, Txn};
+use etcd_client::{Compare, CompareOp, Txn};
 use parking_lot::Mutex;
 
 use crate::connect::Cluster;
@@ -17,6 +15,7 @@ use crate::fault::{Cause, cause};
 use crate::ledger::{
     SLOTS, {self},
 };
+use crate::options::Options;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
@@ -28,8 +27,6 @@ const RECORD_OPS: usize = 1 + SLOTS;
 /// LIMIT: the lowest `--max-txn-ops` that driftless accepts. A transaction needs room for changes besides the lane's
 /// record.
 const LEAST_OPS: usize = 16;
-/// etcd's limit for a gRPC message is this many bytes above its `--max-request-bytes`.
-const GRPC_OVERHEAD: usize = 512 << 10;
 /// LIMIT: bytes of a request reserved for the lane's record and for framing.
 const RECORD: usize = 96 << 10;
 /// LIMIT: bytes of an operation besides its key and value.
@@ -58,6 +55,16 @@ pub struct MeasuredLimits {
 }
 
 impl MeasuredLimits {
+    /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
+    pub fn new(options: &Options) -> Self {
+        let limits = Self::default();
+        if let Some(bytes) = options.max_message.or((options.layout == Layout::Teleport).then_some(ETCD_DEFAULT.bytes))
+        {
+            limits.largest.limit(bytes.saturating_sub(options.prefix.len()).max(MIN_OVERSIZED_ITEM));
+        }
+        limits
+    }
+
     /// Returns the measured limits, or etcd's defaults if they were not measured.
     pub fn max_txn(&self) -> TxnSize {
         self.max_txn.lock().unwrap_or(ETCD_DEFAULT)
@@ -68,7 +75,8 @@ impl MeasuredLimits {
         if self.max_txn.lock().is_some() {
             return Ok(());
         }
-        let max_txn = TxnSize { ops: ops(cluster).await?, bytes: bytes(cluster).await? };
+        let bytes = cluster.options().max_message.unwrap_or(ETCD_DEFAULT.bytes).min(MAX_TXN.bytes);
+        let max_txn = TxnSize { ops: ops(cluster).await?, bytes };
         if max_txn.ops < LEAST_OPS {
             return Err(Error::config(format!(
                 "cannot write to the cluster: it accepts only {} operations in one transaction; set etcd's \
@@ -76,9 +84,7 @@ impl MeasuredLimits {
                 max_txn.ops
             )));
         }
-        if max_txn.bytes < MAX_TXN.bytes {
-            self.largest.limit(max_txn.bytes.saturating_sub(cluster.options().prefix.len()));
-        }
+
         self.max_txn.lock().get_or_insert(max_txn);
         Ok(())
     }
@@ -152,36 +158,9 @@ async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
     }
 }
 
-/// Measures how many bytes a request can have, up to [`MAX_TXN`].
-async fn bytes(cluster: &Cluster) -> Result<usize> {
-    let compare = Compare::value(ledger::streams(), CompareOp::Equal, vec![0; MAX_TXN.bytes + GRPC_OVERHEAD]);
-    let answer = cluster.once("find out how large a transaction may be", |live| live.txn(Txn::new().when([compare])));
-    Ok(match answer.await {
-        Ok(Ok(_)) => MAX_TXN.bytes,
-        Ok(Err(ClientError::GRpcStatus(status))) => parse_limit(status.message())
-            .map_or(ETCD_DEFAULT.bytes, |bytes| bytes.saturating_sub(GRPC_OVERHEAD).min(MAX_TXN.bytes)),
-        // Without an answer, assume the default limit, which nearly every server has.
-        Ok(Err(_)) | Err(_) => ETCD_DEFAULT.bytes,
-    })
-}
-
-/// Reads the limit from a server's refusal: `grpc: received message larger than max (4 vs. 2)`.
-fn parse_limit(message: &str) -> Option<usize> {
-    let (_, numbers) = message.split_once("larger than max (")?;
-    numbers.split_once(" vs. ")?.1.strip_suffix(')')?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn size_limit_is_read_from_the_refusal() {
-        assert_eq!(parse_limit("grpc: received message larger than max (3670064 vs. 2097152)"), Some(2_097_152));
-        for other in ["", "larger than max (", "larger than max (1 vs. )", "larger than max (1 vs. 2"] {
-            assert_eq!(parse_limit(other), None);
-        }
-    }
 
     #[test]
     fn full_commit_fits_the_server_limits() {

@@ -43,7 +43,7 @@ pub struct Options {
     pub user: Option<(String, PathBuf)>,
     /// Timeout for connecting to one peer.
     pub dial_timeout: Duration,
-    /// The largest size of a request in bytes. `None`: as large as the server accepts.
+    /// The largest size of a request in bytes. `None`: etcd's default, 1.5 MiB.
     pub max_message: Option<usize>,
     /// How many requests about leases may be sent per second.
     pub lease_budget: u32,

@@ -100,11 +100,6 @@ pub trait Extension: Send + Sync {
         Largest::default()
     }
 
-    /// Reads the size of the largest item from the server, see [`Endpoint::measure`].
-    fn measure(&self) -> Fut<'_, ()> {
-        Box::pin(async { Ok(()) })
-    }
-
     /// Returns the table's full name and its replicas. `None` if the backend has no replicas, or if the table does not
     /// exist yet.
     fn replicas(&self) -> Fut<'_, Option<Replicas>> {
@@ -244,15 +239,6 @@ impl Endpoint {
     /// Corrupt if `body` cannot be read.
     pub fn write_units(&self, key: &[u8], body: &[u8]) -> Result<Option<u64>> {
         self.extension.write_units(key, body)
-    }
-
-    /// Reads the limit on an item's size from the server, so that [`Endpoint::largest`] can return it. Does nothing if
-    /// the backend has only a fixed limit. Each claim of a lane also reads the limit.
-    ///
-    /// # Errors
-    /// If the server cannot be reached.
-    pub fn measure(&self) -> Fut<'_, ()> {
-        self.extension.measure()
     }
 
     /// Whether this side and `other` are replicas of each other, so that the backend itself copies every write from one

@@ -77,20 +77,11 @@ impl Extension for Prefix {
     }
 
     fn limit(&self) -> Option<&'static str> {
-        Some("--max-request-bytes of the cluster")
+        Some("1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster")
     }
 
     fn largest(&self) -> Largest {
         self.written.as_ref().map(|sink| sink.records().largest()).unwrap_or_default()
-    }
-
-    fn measure(&self) -> Fut<'_, ()> {
-        Box::pin(async {
-            match &self.written {
-                Some(sink) => sink.records().measure().await,
-                None => Ok(()),
-            }
-        })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {

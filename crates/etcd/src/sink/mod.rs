@@ -47,7 +47,7 @@ impl From<&Cluster> for Prefix {
             cluster: cluster.clone(),
             keys: Keys::new(options.layout, options.prefix.as_bytes()),
             grants: Grants::new(cluster),
-            measured: MeasuredLimits::default(),
+            measured: MeasuredLimits::new(options),
             repaired: RepairedTerm::default(),
         }
     }
@@ -57,14 +57,6 @@ impl Prefix {
     /// Returns the size of the largest item that the cluster accepts, as far as it is known.
     pub fn largest(&self) -> Largest {
         self.measured.largest.clone()
-    }
-
-    /// Measures the cluster's limits, as each claim does.
-    ///
-    /// # Errors
-    /// If the cluster does not answer, or takes too few operations in one transaction.
-    pub async fn measure(&self) -> Result<()> {
-        self.open(true).await
     }
 }
 

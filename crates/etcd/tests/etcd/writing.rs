@@ -110,7 +110,8 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
         (&small, 20, 400_000),
     ] {
         for layout in [Layout::Teleport, Layout::Raw] {
-            let rig = into(server, |options| options.layout = layout);
+            let configured = (bytes != 1_572_864).then_some(bytes);
+            let rig = into(server, |options| (options.layout, options.max_message) = (layout, configured));
             let (_, mut writer) = rig.claim(None).await;
             let limits = rig.sink.limits();
             assert_eq!(limits.changes, ops - 9, "{layout}");
