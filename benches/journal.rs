@@ -41,6 +41,7 @@ use driftless_journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Option
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, SinkMode};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -468,7 +469,7 @@ fn replay(place: &Path, case: &str, supply: &Supply, runtime: &tokio::runtime::R
 async fn engine(span: Span, total: u64) -> Duration {
     let past = Past::new(span, Speed::Max);
     let sink = BenchSink::new(SinkMode::Count, Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 });
-    let (stop, stopped) = watch::channel(false);
+    let stop = CancellationToken::new();
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
@@ -496,15 +497,15 @@ async fn engine(span: Span, total: u64) -> Duration {
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
         status: Shared::new("bench"),
-        stop: stopped,
+        stop: stop.clone(),
     };
     let (_ask, mut repairs) = tokio::sync::mpsc::channel(1);
     let began = Instant::now();
-    let mut done = past.done();
+
     let watch = async {
-        done.wait_for(|done| *done).await.unwrap();
+        past.done().await;
         let took = began.elapsed();
-        stop.send(true).unwrap();
+        stop.cancel();
         took
     };
     let (result, took) = tokio::join!(pipeline.run(&mut repairs), watch);

@@ -18,6 +18,7 @@ use driftless_engine::pipeline::{Pipeline, Settings};
 use driftless_engine::status::Shared;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
+use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -61,7 +62,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let source = Arc::new(BenchSource::new(keys, 256, total, 100));
     let source_head = Arc::clone(&source);
     let sink = BenchSink::new(mode, limits);
-    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let stop = CancellationToken::new();
     let status = Shared::new("bench");
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
@@ -90,7 +91,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
         status,
-        stop: stopped,
+        stop: stop.clone(),
     };
     let (_ask, mut repairs) = tokio::sync::mpsc::channel(1);
     let (cpu, begun) = (cpu_seconds(), Instant::now());
@@ -101,7 +102,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let measured = (begun.elapsed().as_secs_f64(), cpu_seconds() - cpu);
-        stop.send(true).unwrap();
+        stop.cancel();
         measured
     };
     let (result, (wall, cpu)) = tokio::join!(pipeline.run(&mut repairs), watch);

@@ -24,7 +24,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::history::History;
 use crate::cli::listen;
@@ -155,8 +155,8 @@ impl Server {
         self.listener.local_addr().ok()
     }
 
-    /// Answers requests until `stop` becomes true, and then closes all open connections.
-    pub async fn serve(self, dashboard: Arc<Dashboard>, stop: watch::Receiver<bool>) {
+    /// Answers requests until `stop` is cancelled, and then closes all open connections.
+    pub async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
         let with = |stream| handle_connection(stream, Arc::clone(&dashboard));
         let serving = listen::serve(&self.listener, "the status server", MAX_CONNECTIONS, stop, with);
         tokio::select! {
@@ -247,11 +247,11 @@ mod tests {
     async fn ask(dashboard: Arc<Dashboard>, requests: &'static [&'static str]) -> Vec<String> {
         let server = Server::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = server.address().unwrap();
-        let (stop, stopped) = watch::channel(false);
-        let serving = tokio::spawn(server.serve(dashboard, stopped));
+        let stop = CancellationToken::new();
+        let serving = tokio::spawn(server.serve(dashboard, stop.clone()));
         let asking = tokio::task::spawn_blocking(move || requests.iter().map(|r| get(address, r)).collect());
         let answers = asking.await.unwrap();
-        stop.send(true).unwrap();
+        stop.cancel();
         serving.await.unwrap();
         answers
     }

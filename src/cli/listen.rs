@@ -6,25 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 /// Pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections on `listener`, and passes each to `handle`, at most `limit` at a time. Further connections wait.
-/// When `stop` becomes true, closes all open connections and returns. `name` identifies the server in log messages.
+/// When `stop` is cancelled, closes all open connections and returns. `name` identifies the server in log messages.
 pub async fn serve<C>(
     listener: &TcpListener,
     name: &'static str,
     limit: usize,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
     handle: impl Fn(TcpStream) -> C,
 ) where
     C: Future<Output = ()> + Send + 'static,
 {
     let mut connections = tokio::task::JoinSet::new();
     let permits = Arc::new(Semaphore::new(limit));
-    let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
+    let stopped = stop.cancelled();
     tokio::pin!(stopped);
     loop {
         let permit = tokio::select! {

@@ -170,19 +170,19 @@ async fn watch(config: &Config, again: bool, printer: Printer) -> Result<Exit> {
         printer.status(&views)?;
         return known.map(|()| Exit::Done);
     }
-    let mut stop = signals::listen_quietly()?;
+    let stop = signals::listen_quietly()?;
     let mut screen = Screen::default();
     loop {
         // Ignore the error: the table marks the status as unknown, and the next refresh tries again.
         let (views, _) = tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => return Ok(Exit::Done),
+            () = stop.cancelled() => return Ok(Exit::Done),
             looked = ops::status::status(config) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
             return Ok(Exit::Done);
         }
-        let pause = tokio::time::timeout(Duration::from_secs(1), stop.wait_for(|stop| *stop));
+        let pause = tokio::time::timeout(Duration::from_secs(1), stop.cancelled());
         if pause.await.is_ok() {
             return Ok(Exit::Done);
         }

@@ -5,17 +5,17 @@
 
 use driftless_core::error::{Error, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::exit::Exit;
 
-/// Listens for signals. The first signal sets the returned value to true, and logs how to stop at once.
-pub fn listen() -> Result<watch::Receiver<bool>> {
+/// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
+pub fn listen() -> Result<CancellationToken> {
     start(|| tracing::info!("stopping: finishing the writes in progress; press Ctrl-C again to stop at once"))
 }
 
 /// Listens for signals, like [`listen`], for a command that only reads. Logs nothing at the first signal.
-pub fn listen_quietly() -> Result<watch::Receiver<bool>> {
+pub fn listen_quietly() -> Result<CancellationToken> {
     start(|| {})
 }
 
@@ -24,11 +24,12 @@ pub fn hangup() -> Result<Signal> {
     signal(SignalKind::hangup()).map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 
-fn start(say: fn()) -> Result<watch::Receiver<bool>> {
+fn start(say: fn()) -> Result<CancellationToken> {
     let failed = |error| Error::bug("cannot listen for signals").because(error);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let (stop, stopped) = watch::channel(false);
+    let stop = CancellationToken::new();
+    let stopped = stop.clone();
     tokio::spawn(async move {
         let mut again = false;
         loop {
@@ -42,7 +43,7 @@ fn start(say: fn()) -> Result<watch::Receiver<bool>> {
             }
             again = true;
             say();
-            stop.send_replace(true);
+            stop.cancel();
         }
     });
     Ok(stopped)

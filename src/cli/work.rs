@@ -8,7 +8,7 @@ use driftless_core::telemetry::waits::of_stream;
 use driftless_core::{model, telemetry};
 use driftless_engine::diff::compare::Difference;
 use driftless_engine::status::Shared;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
@@ -30,7 +30,8 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
     tokio::spawn(telemetry::upkeep(metrics.clone()));
     let dashboard = Arc::new(Dashboard::new(work.statuses().to_vec(), work.sides(), metrics));
     // Keep the status server until this function ends: after a stop signal, the last writes may take long.
-    let (_serving, over) = watch::channel(false);
+    let over = CancellationToken::new();
+    let _serving = over.clone().drop_guard();
     if let Some(address) = config.listen {
         let server = match config.is_listen_chosen {
             true => Server::bind(address).await?,
@@ -46,7 +47,7 @@ pub(super) async fn run(config: Config, options: &Follow, printer: Printer) -> R
 }
 
 pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) -> Result<Exit> {
-    let mut stopped = signals::listen()?;
+    let stopped = signals::listen()?;
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     Pipelines::open(&config, &[])?;
     for pipeline in &config.pipelines {
@@ -62,7 +63,7 @@ pub(super) async fn clone(config: Config, options: &Follow, printer: Printer) ->
         let copying = async {
             tokio::select! {
                 copied = Box::pin(once::copy(&route)) => copied,
-                _ = stopped.wait_for(|stop| *stop) => Err(interrupted(&pipeline.name)),
+                () = stopped.cancelled() => Err(interrupted(&pipeline.name)),
             }
         };
         printer.copied(&progress::during(vec![route.status.clone()], !printer.json, copying).await?)?;

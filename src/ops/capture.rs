@@ -10,13 +10,12 @@ use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_engine::retry::{self, Reaction};
 use driftless_journal::relay::{Ack, Relay};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::ops::route::open;
 use crate::ops::shared::{is_journaled, leader, reader};
-use crate::ops::stopping;
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
 const STEADY: Duration = Duration::from_secs(60);
@@ -25,7 +24,7 @@ const STEADY: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The first error that stopped a capture. It is returned once all captures have ended.
-pub async fn capture(config: &Config, stop: &watch::Receiver<bool>) -> Result<()> {
+pub async fn capture(config: &Config, stop: &CancellationToken) -> Result<()> {
     let mut readers: Vec<(String, Arc<Relay>)> = Vec::new();
     for pipeline in &config.pipelines {
         // Otherwise the source would forget changes that `run` never reads from the journal.
@@ -64,7 +63,7 @@ async fn capture_with_retries(
     name: String,
     reader: Arc<Relay>,
     longest: Duration,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<()> {
     let (mut failures, mut has_worked) = (0, false);
     loop {
@@ -72,7 +71,7 @@ async fn capture_with_retries(
         let begun = Instant::now();
         let ended = tokio::select! {
             biased;
-            () = stopping(&mut stop) => None,
+            () = stop.cancelled() => None,
             ended = reader.capture() => ended.err(),
         };
         let Some(error) = ended else { return reader.stop().await };
@@ -91,7 +90,7 @@ async fn capture_with_retries(
         tracing::warn!(source = name, %error, ?pause, "capturing failed; retrying after a pause");
         tokio::select! {
             biased;
-            () = stopping(&mut stop) => return reader.stop().await,
+            () = stop.cancelled() => return reader.stop().await,
             () = tokio::time::sleep(pause) => {}
         }
     }

@@ -9,6 +9,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 use driftless_engine::status::Shared;
 use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline, Snapshot};
 use crate::ops::cost::cost;
@@ -173,8 +174,9 @@ impl Findings {
     /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
     async fn refusals(&mut self, route: &Route, config: &Config, pipeline: &Pipeline, record: Option<&StreamRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
-        let (_stop, stopped) = tokio::sync::watch::channel(false);
-        let pipeline = work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), stopped);
+
+        let pipeline =
+            work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), CancellationToken::new());
         let found = match pipeline {
             Ok(pipeline) => refusals::refusals(&pipeline, record).await,
             Err(error) => return self.error("", &error),

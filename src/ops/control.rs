@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use crate::ops::local::Local;
-use crate::ops::stopping;
 
 const SOCKET: &str = "control.sock";
 /// LIMIT: largest request and answer in bytes. A request is a few words. An answer is a status of at most a few hundred
@@ -95,13 +95,13 @@ impl Server {
     }
 
     /// Answers requests until told to stop.
-    pub async fn serve(self, handler: Arc<dyn Handler>, mut stop: watch::Receiver<bool>) {
+    pub async fn serve(self, handler: Arc<dyn Handler>, stop: CancellationToken) {
         let clients = Arc::new(Semaphore::new(MAX_CLIENTS));
         loop {
             let Ok(permit) = Arc::clone(&clients).acquire_owned().await else { return };
             let stream = tokio::select! {
                 biased;
-                () = stopping(&mut stop) => return,
+                () = stop.cancelled() => return,
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, _)) => stream,
                     Err(error) => {
@@ -112,13 +112,13 @@ impl Server {
                     }
                 },
             };
-            let (handler, mut stop) = (Arc::clone(&handler), stop.clone());
+            let (handler, stop) = (Arc::clone(&handler), stop.clone());
             tokio::spawn(async move {
                 let answered = tokio::select! {
                     biased;
                     answered = answer(stream, &*handler) => answered,
                     // A stopped pipeline never answers some requests, such as `head`. So stop waiting.
-                    () = stopping(&mut stop) => Ok(()),
+                    () = stop.cancelled() => Ok(()),
                 };
                 if let Err(error) = answered {
                     tracing::debug!(%error, "a client of the control socket went away");
@@ -245,8 +245,8 @@ mod tests {
         std::fs::write(local.file(SOCKET), "left over").unwrap();
         let server = Server::bind(&local).unwrap();
         assert_eq!(local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        let (stop, stopped) = watch::channel(false);
-        let serving = tokio::spawn(server.serve(Arc::new(Echo), stopped));
+        let stop = CancellationToken::new();
+        let serving = tokio::spawn(server.serve(Arc::new(Echo), stop.clone()));
         let answer = ask(&local, Request::Status, TIMEOUT).await.unwrap().unwrap();
         assert_eq!(answer["state"], "following");
         let error = ask(&local, Request::Repair, TIMEOUT).await.unwrap_err();
@@ -257,7 +257,7 @@ mod tests {
         let mut said = String::new();
         BufReader::new(&mut stream).read_line(&mut said).await.unwrap();
         assert_eq!(said, "{\"error\":\"unknown request: this process runs another version of driftless\"}\n");
-        stop.send(true).unwrap();
+        stop.cancel();
         serving.await.unwrap();
         assert!(!local.file(SOCKET).try_exists().unwrap(), "the server removes its socket");
         assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None);

@@ -7,13 +7,13 @@ use driftless_core::telemetry::waits::{of_stream, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::Pipeline as Work;
 use driftless_engine::status::Shared;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::outcome::Copied;
 use crate::ops::promote::mark;
 use crate::ops::route::Route;
-use crate::ops::{owner, pair, stopping, work};
+use crate::ops::{owner, pair, work};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
@@ -34,7 +34,7 @@ pub async fn copy(
     pipeline: &Pipeline,
     takeover: bool,
     status: Shared,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<Option<Copied>> {
     let mut route = Route::open(config, pipeline)?;
     let begun = Instant::now();
@@ -48,7 +48,7 @@ pub async fn copy(
     };
     tokio::select! {
         connected = Box::pin(connect) => connected?,
-        () = stopping(&mut stop) => return Ok(None),
+        () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
     let demotion = Some(mark::demotion(&route, &owner)?);

@@ -24,16 +24,16 @@ use driftless_engine::status::Shared;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use serde::Serialize;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
 use crate::config::{self, Config, Pipeline};
 use crate::ops::copy::copy;
 use crate::ops::local::Local;
+use crate::ops::owner;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
-use crate::ops::{owner, stopping};
 use crate::registry::bodies;
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
@@ -90,7 +90,7 @@ pub async fn drill(
     config: &Config,
     pipeline: &Pipeline,
     program: Program<'_>,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<Rehearsal> {
     let begun = Instant::now();
     let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
@@ -124,7 +124,7 @@ pub async fn drill(
         let config = scratch.copy(pipeline, stop.clone()).await?;
         tokio::select! {
             biased;
-            () = stopping(&mut stop) => return Err(stopped()),
+            () = stop.cancelled() => return Err(stopped()),
             done = scratch.rehearse(&config, program, &mut rehearsal) => done?,
         }
         scratch.remove()?;
@@ -156,7 +156,7 @@ impl Scratch {
     }
 
     /// Copies the destination of `pipeline` here. Returns a configuration whose source is the scratch copy.
-    async fn copy(&self, pipeline: &Pipeline, stop: watch::Receiver<bool>) -> Result<Config> {
+    async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
         let side = |name| format!("{{ type: sqlite, path: {:?} }}", self.dir.join(name).display().to_string());
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
         let text = format!(

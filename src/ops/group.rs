@@ -11,8 +11,9 @@ use driftless_core::model::Assignment;
 use driftless_engine::report;
 use driftless_engine::status::{Shared, State, Status};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-use crate::ops::stopping;
+use crate::ops::halt_on;
 
 /// LIMIT: how long this process pauses after another process has claimed the stream. The consumer group may have
 /// reassigned the slice while this process was suspended. The pause gives the group time to report the reassignment.
@@ -23,12 +24,12 @@ pub(super) struct Member<'a> {
     topic: &'a dyn Topic,
     assignment: watch::Receiver<Assignment>,
     status: &'a Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 }
 
 impl<'a> Member<'a> {
     /// Joins the group.
-    pub(super) fn join(topic: &'a dyn Topic, status: &'a Shared, stop: watch::Receiver<bool>) -> Result<Self> {
+    pub(super) fn join(topic: &'a dyn Topic, status: &'a Shared, stop: CancellationToken) -> Result<Self> {
         Ok(Self { topic, assignment: topic.join()?, status, stop })
     }
 
@@ -37,7 +38,7 @@ impl<'a> Member<'a> {
         loop {
             let assignment = self.assignment.borrow_and_update().clone();
             match assignment {
-                _ if *self.stop.borrow() => return false,
+                _ if self.stop.is_cancelled() => return false,
                 Assignment::Left => return false,
                 Assignment::Ours => {
                     self.show(State::Stopped, "the consumer group has assigned this partition to this process", false);
@@ -47,38 +48,29 @@ impl<'a> Member<'a> {
                 Assignment::Unknown(why) => self.show(State::Stopped, &why, false),
             }
             tokio::select! {
-                () = stopping(&mut self.stop) => return false,
+                () = self.stop.cancelled() => return false,
                 changed = self.assignment.changed() => if changed.is_err() { return false },
             }
         }
     }
 
-    /// Runs `stream`. Sets `halt` when the process stops or loses the slice.
+    /// Runs `stream`. Cancels `halt` when the process loses the slice.
     ///
     /// # Errors
     /// The errors of `stream`, except `Fenced`.
     pub(super) async fn run(
         &mut self,
-        halt: watch::Sender<bool>,
+        halt: &CancellationToken,
         stream: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let mut stream = std::pin::pin!(stream);
         let is_lost = |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
-        let ended = tokio::select! {
-            ended = &mut stream => Some(ended),
-            () = stopping(&mut self.stop) => None,
-            _ = self.assignment.wait_for(is_lost) => None,
-        };
-        halt.send_replace(true);
-        let ended = match ended {
-            Some(ended) => ended,
-            None => stream.await,
-        };
+        let revoked = async { drop(self.assignment.wait_for(is_lost).await) };
+        let (ended, _) = halt_on(revoked, halt, stream).await;
         match ended {
             Err(error) if error.fault() == Fault::Fenced => {
                 tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
                 self.show(State::Standby, "another process has taken over this partition", true);
-                drop(tokio::time::timeout(AFTER_FENCE, stopping(&mut self.stop)).await);
+                drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
                 Ok(())
             }
@@ -89,7 +81,7 @@ impl<'a> Member<'a> {
     /// Warns if the group still assigns the slice to this process, although another process has claimed it. The other
     /// process must be in a different consumer group. The two would take the slice from each other forever.
     fn warn_of_another_group(&self) {
-        if *self.assignment.borrow() == Assignment::Ours && !*self.stop.borrow() {
+        if *self.assignment.borrow() == Assignment::Ours && !self.stop.is_cancelled() {
             tracing::warn!(
                 stream = self.status.get().name,
                 mend = "set the same `group` in `src` of all processes that write to this destination",

@@ -37,6 +37,7 @@ mod work;
 
 use driftless_core::model::Micros;
 use driftless_engine::clock::{Clock as _, RealClock};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 
@@ -52,7 +53,19 @@ fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline) -> Vec<&'p str>
     readers.iter().map(String::as_str).filter(is_unchosen).collect()
 }
 
-/// Waits until the process is told to stop, or until the sender is gone.
-async fn stopping(stop: &mut tokio::sync::watch::Receiver<bool>) {
-    drop(stop.wait_for(|stop| *stop).await);
+/// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its value
+/// too.
+async fn halt_on<T, E>(
+    event: impl Future<Output = E>,
+    halt: &CancellationToken,
+    work: impl Future<Output = T>,
+) -> (T, Option<E>) {
+    let mut work = Box::pin(work);
+    let happened = tokio::select! {
+        biased;
+        done = &mut work => return (done, None),
+        happened = event => happened,
+    };
+    halt.cancel();
+    (work.await, Some(happened))
 }

@@ -5,7 +5,6 @@
 //! streams repeats the check while it runs. Invariant: if both streams run, only one of them stops.
 
 use driftless_core::error::{Error, Fault, Result};
-use tokio::sync::watch;
 
 use crate::ops::route::Route;
 
@@ -36,7 +35,7 @@ async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
 
 /// Waits until the opposite stream runs, and returns an error that names it. Retries if a side does not answer. Never
 /// returns if this pipeline need not watch; see [`identity_to_watch`].
-async fn wait_for_opposite(route: &Route) -> Error {
+pub async fn wait_for_opposite(route: &Route) -> Error {
     let place = loop {
         match identity_to_watch(route).await {
             Ok(Some(place)) => break place,
@@ -51,26 +50,4 @@ async fn wait_for_opposite(route: &Route) -> Error {
             _ => {}
         }
     }
-}
-
-/// Runs a pipeline. Sets `halt` when `stop` is set, or when the opposite stream starts.
-///
-/// # Errors
-/// Those of the pipeline. Config, if the opposite stream runs.
-pub async fn run_unless_opposed(
-    route: &Route,
-    mut stop: watch::Receiver<bool>,
-    halt: &watch::Sender<bool>,
-    run: impl Future<Output = Result<()>>,
-) -> Result<()> {
-    let mut run = std::pin::pin!(run);
-    let opposed = tokio::select! {
-        biased;
-        result = &mut run => return result,
-        Ok(_) = stop.wait_for(|stop| *stop) => None,
-        error = wait_for_opposite(route) => Some(error),
-    };
-    halt.send_replace(true);
-    let result = run.await;
-    opposed.map_or(result, Err)
 }

@@ -12,7 +12,7 @@ use driftless_engine::status::Shared;
 use driftless_journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
 use driftless_journal::{Disk, Keys, Reader};
 use driftless_teleport::filter::classes;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::{Bound, time};
@@ -53,7 +53,7 @@ pub async fn replay(
     pipeline: &Pipeline,
     options: &ReplayOptions,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<Option<Replayed>> {
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
     let work = PastRun::new(config, pipeline, "replay", options.force)?;
@@ -84,8 +84,7 @@ pub async fn dry_run(
     let pool = Pool::for_memory(config.memory_of_one());
     let mut tail = source.tail(&covers.begin, &pool).await?;
     let mut planned = Vec::new();
-    let done = past.done();
-    while !*done.borrow() {
+    while !past.is_done() {
         let batch = tail.next().await?;
         count(&batch, route.source.layout, &mut planned);
         let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();

@@ -10,7 +10,7 @@ use driftless_core::store::Store as _;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, base, survey};
 use driftless_journal::{Disk, Keys, Reader, Snapshot, snapshots};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::journal::{Bound, time};
@@ -30,7 +30,7 @@ pub async fn restore(
     at: &Bound,
     force: bool,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<Option<Restored>> {
     let work = PastRun::new(config, pipeline, "restore", force)?;
     let request = format!("restore --at {at}");

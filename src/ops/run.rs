@@ -15,8 +15,9 @@ use driftless_engine::status::{Shared, State};
 use driftless_journal::relay::{Ack, Relay};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::ops::control::{Handler, Request, Server};
@@ -29,7 +30,7 @@ use crate::ops::route::Route;
 use crate::ops::shared::{is_journaled, leader, reader};
 use crate::ops::status::inspect;
 use crate::ops::view::View;
-use crate::ops::{opposite, owner, pair, remote_head, stopping, wall_clock, work};
+use crate::ops::{halt_on, opposite, owner, pair, remote_head, wall_clock, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -131,19 +132,19 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub async fn run(mut self, config: Arc<Config>, takeover: bool, mut stop: watch::Receiver<bool>) -> Result<()> {
+    pub async fn run(mut self, config: Arc<Config>, takeover: bool, stop: CancellationToken) -> Result<()> {
         let (objects, has_rows) = (std::mem::take(&mut self.objects), !self.routes.is_empty());
-        let (end_objects, objects_end) = watch::channel(false);
+        let end_objects = CancellationToken::new();
         let rows = async {
             let ended = self.run_rows(config, takeover, stop.clone()).await;
             if !has_rows {
-                stopping(&mut stop).await;
+                stop.cancelled().await;
             }
-            end_objects.send_replace(true);
+            end_objects.cancel();
             ended
         };
         let mut objects =
-            std::pin::pin!(join_all(objects.into_iter().map(|one| run_objects(one, objects_end.clone()))));
+            std::pin::pin!(join_all(objects.into_iter().map(|one| run_objects(one, end_objects.clone()))));
         let mut rows = std::pin::pin!(rows);
         let (of_rows, of_objects) = tokio::select! {
             of_rows = &mut rows => (of_rows, objects.await),
@@ -152,7 +153,7 @@ impl Pipelines {
         of_objects.into_iter().fold(of_rows, Result::and)
     }
 
-    async fn run_rows(self, config: Arc<Config>, takeover: bool, stop: watch::Receiver<bool>) -> Result<()> {
+    async fn run_rows(self, config: Arc<Config>, takeover: bool, stop: CancellationToken) -> Result<()> {
         let mut running = JoinSet::new();
         for (index, (route, (status, _))) in self.routes.into_iter().zip(self.statuses).enumerate() {
             let (config, stop) = (Arc::clone(&config), stop.clone());
@@ -198,7 +199,7 @@ impl Pipelines {
 }
 
 /// Runs a pipeline that copies objects.
-async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: watch::Receiver<bool>) -> Result<()> {
+async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: CancellationToken) -> Result<()> {
     let name = route.pipeline.name.as_str();
     let ended = of_stream(name.into(), objects::run::run(&route, announcer, stop)).await;
     ended.map_err(|error| {
@@ -217,7 +218,7 @@ async fn whenever_assigned(
     mut route: Route,
     takeover: bool,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<()> {
     let Some(topic) = route.source.topic() else {
         return run_pipeline(config, index, &mut route, takeover, status, stop).await;
@@ -231,11 +232,13 @@ async fn whenever_assigned(
     }
     let mut ended = connected.map(drop);
     // Join even after an error: the streams of other slices may have joined, and must leave with this one.
-    let mut member = Member::join(topic.as_ref(), &status, stop)?;
+    let mut member = Member::join(topic.as_ref(), &status, stop.clone())?;
     while ended.is_ok() && member.wait().await {
-        let (halt, halted) = watch::channel(false);
+        let halt = stop.child_token();
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
-        ended = member.run(halt, Box::pin(run_pipeline(config, index, &mut route, true, status.clone(), halted))).await;
+        ended = member
+            .run(&halt, Box::pin(run_pipeline(config, index, &mut route, true, status.clone(), halt.clone())))
+            .await;
     }
     member.leave(ended.is_err()).await;
     ended
@@ -247,7 +250,7 @@ async fn run_pipeline(
     route: &mut Route,
     takeover: bool,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<()> {
     let stream = route.stream.clone();
     let named = |error: Error| if config.names().len() > 1 { error.about(&stream) } else { error };
@@ -269,27 +272,29 @@ async fn run_pipeline(
         route.local.forget_complete();
         route.local.save_differences(None);
     }
-    let (halt, halted) = watch::channel(false);
-    let pipeline = work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halted)?;
+    let halt = stop.child_token();
+    let pipeline =
+        work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halt.clone())?;
     let pipeline = Pipeline { demotion, ..pipeline };
-    let (over, ended) = watch::channel(false);
+    let over = CancellationToken::new();
     let source = Arc::clone(&pipeline.source);
     let serving = tokio::spawn(
-        control.serve(Arc::new(RunHandler { status: status.clone(), requests, source, halt: halt.clone() }), ended),
+        control
+            .serve(Arc::new(RunHandler { status: status.clone(), requests, source, halt: halt.clone() }), over.clone()),
     );
     let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
     let running = saving_progress(route, &status, running);
-    let result = opposite::run_unless_opposed(route, stop.clone(), &halt, running).await;
-    let result = match result {
+    let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
+    let result = match opposed.map_or(result, Err) {
         // End with an error, so that a supervisor restarts this process. If `promote` fails, the copy then stays up to
         // date. `promote` is waiting, and cleans up at the source itself.
-        Ok(()) if *halt.borrow() && !*stop.borrow() => Err(Error::transient(PROMOTED)),
+        Ok(()) if halt.is_cancelled() && !stop.is_cancelled() => Err(Error::transient(PROMOTED)),
         result => {
             route.source.leave(route.timing.limits.leave).await;
             result
         }
     };
-    over.send_replace(true);
+    over.cancel();
     drop(serving.await);
     result.map_err(named)
 }
@@ -318,19 +323,19 @@ async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Futur
 }
 
 /// Calls [`connect`], but gives up if `promote` asks the pipeline to stop: a lost side may never answer.
-async fn connect_unless_halted(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
-    let (halt, mut halted) = watch::channel(false);
-    let serving = Server::bind(&route.local)?.serve(Arc::new(ConnectHandler(halt)), stop.clone());
+async fn connect_unless_halted(route: &mut Route, status: &Shared, stop: &CancellationToken) -> Result<Option<()>> {
+    let halt = CancellationToken::new();
+    let serving = Server::bind(&route.local)?.serve(Arc::new(ConnectHandler(halt.clone())), stop.clone());
     tokio::select! {
         biased;
-        Ok(_) = halted.wait_for(|halt| *halt) => Err(Error::transient(PROMOTED)),
+        () = halt.cancelled() => Err(Error::transient(PROMOTED)),
         () = serving => Ok(None),
         connected = connect(route, status, stop) => connected,
     }
 }
 
 /// Answers requests on the control socket while the pipeline waits for its sides.
-struct ConnectHandler(watch::Sender<bool>);
+struct ConnectHandler(CancellationToken);
 
 impl Handler for ConnectHandler {
     fn handle(&self, request: Request) -> Fut<'_, Value> {
@@ -338,7 +343,7 @@ impl Handler for ConnectHandler {
             if request != Request::Stop {
                 return Err(Error::transient("the pipeline still waits for its source or its destination"));
             }
-            self.0.send_replace(true);
+            self.0.cancel();
             Ok(json!({}))
         })
     }
@@ -349,8 +354,8 @@ impl Handler for ConnectHandler {
 /// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
 /// restarts a process forever. Retries a refused login only if the pipeline has connected to the same sides before,
 /// because an operator is then probably changing passwords.
-async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Option<()>> {
-    let (mut stop, mut tried) = (stop.clone(), 0_u32);
+async fn connect(route: &mut Route, status: &Shared, stop: &CancellationToken) -> Result<Option<()>> {
+    let mut tried = 0_u32;
     let has_connected = route.local.sides() == route.sides();
     loop {
         let connected = waiting("the source and the destination to answer", route.connect()).await;
@@ -378,7 +383,7 @@ async fn connect(route: &mut Route, status: &Shared, stop: &watch::Receiver<bool
         tried = tried.wrapping_add(1);
         tokio::select! {
             biased;
-            () = stopping(&mut stop) => return Ok(None),
+            () = stop.cancelled() => return Ok(None),
             () = tokio::time::sleep(route.timing.periods.retry) => {}
         }
     }
@@ -389,7 +394,7 @@ struct RunHandler {
     status: Shared,
     requests: mpsc::Sender<RepairRequest>,
     source: Arc<dyn Source>,
-    halt: watch::Sender<bool>,
+    halt: CancellationToken,
 }
 
 impl Handler for RunHandler {
@@ -398,7 +403,7 @@ impl Handler for RunHandler {
             match request {
                 Request::Status => Ok(json!(View::from(&self.status.get()))),
                 Request::Stop => {
-                    self.halt.send_replace(true);
+                    self.halt.cancel();
                     Ok(json!({}))
                 }
                 Request::Repair => Ok(json!({ "repaired": self.repair().await?.repaired() })),

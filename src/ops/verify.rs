@@ -10,7 +10,8 @@ use driftless_engine::diff::verify;
 use driftless_engine::flow::live_cluster::time;
 use driftless_engine::plan;
 use driftless_engine::status::Shared;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
@@ -93,12 +94,12 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Re
         )));
     };
     route.keep_lanes().await?;
-    let (stop, stopped) = watch::channel(false);
+    let stop = CancellationToken::new();
     let (requests, mut repairs) = mpsc::channel(1);
     let owner = ownership.owner().clone();
     let shared = Shared::new(&pipeline.name);
     let record = status::inspect(&route).await?;
-    let mut work = work::pipeline(&route, config, pipeline, owner, takeover, shared.clone(), stopped)?;
+    let mut work = work::pipeline(&route, config, pipeline, owner, takeover, shared.clone(), stop.clone())?;
     if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
@@ -127,7 +128,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Re
             () = waiting("the copy to catch up with the source", whole) => {}
         }
     }
-    stop.send(true).map_err(|_| Error::bug("cannot stop the pipeline after the repair"))?;
+    stop.cancel();
     running.await?;
     tally.map(|tally| tally.repaired())
 }

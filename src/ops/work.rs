@@ -10,7 +10,7 @@ use driftless_engine::diff::verify::Sides;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Keep, Pipeline, Settings};
 use driftless_engine::status::{Shared, State};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured, Snapshot};
 use crate::ops::local::Local;
@@ -18,7 +18,6 @@ use crate::ops::owner::{self, Ownership};
 use crate::ops::replaced::Replaced;
 use crate::ops::route::Route;
 use crate::ops::shared::memory_share;
-use crate::ops::stopping;
 use crate::registry::bodies;
 
 /// Pause between two attempts to take a lock that another process holds.
@@ -35,7 +34,7 @@ pub(super) fn pipeline(
     owner: Owner,
     takeover: bool,
     status: Shared,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Result<Pipeline> {
     let sides = sides(route, configured.lag_budget)?;
     let missing = |what| Error::bug(format!("cannot open {}: no {what}", route.stream));
@@ -104,7 +103,7 @@ pub(super) fn sides(route: &Route, patience: Duration) -> Result<Sides> {
 ///
 /// # Errors
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
-pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<bool>) -> Result<Ownership> {
+pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken) -> Result<Ownership> {
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
@@ -122,11 +121,6 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &watch::Receiver<b
                 status.reason = format!("another process of this machine runs a pipeline of this name; {advice}");
             });
         }
-        let mut stop = stop.clone();
-        tokio::select! {
-            biased;
-            () = stopping(&mut stop) => return Err(Error::stopped()),
-            () = tokio::time::sleep(LOCK_POLL) => {}
-        }
+        stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL)).await.ok_or_else(Error::stopped)?;
     }
 }

@@ -9,7 +9,8 @@ use driftless_core::sink::Sink;
 use driftless_core::source::{AskIdentity, Fut, Source};
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::diff::tally::Tally;
@@ -101,8 +102,8 @@ pub struct Pipeline {
     pub host: Arc<dyn Host>,
     /// The pipeline's status, which other tasks can read.
     pub status: Shared,
-    /// Becomes true when the pipeline has to drain and stop.
-    pub stop: watch::Receiver<bool>,
+    /// Cancelled when the pipeline has to drain and stop.
+    pub stop: CancellationToken,
 }
 
 impl Pipeline {
@@ -129,7 +130,7 @@ impl Pipeline {
 
     /// Returns whether the pipeline was told to stop.
     pub(crate) fn is_stopping(&self) -> bool {
-        *self.stop.borrow()
+        self.stop.is_cancelled()
     }
 
     /// Runs `work`. If the pipeline is told to stop first, cancels it and returns the error `Stopped`.

@@ -22,7 +22,7 @@ use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::ops::control::{Handler, Request, Server};
 use crate::ops::objects::announcements::{Announcements, Check};
@@ -30,7 +30,7 @@ use crate::ops::objects::schedule::{Announced, DAY, Listing, Schedule};
 use crate::ops::objects::{ObjectRoute, difference};
 use crate::ops::run::PROMOTED;
 use crate::ops::view::View;
-use crate::ops::{stopping, wall_clock, work};
+use crate::ops::{wall_clock, work};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -68,22 +68,23 @@ pub(super) fn frontier(complete: Option<Micros>) -> Checkpoint {
 ///
 /// # Errors
 /// If a side refuses driftless at the first start. Transient, if `promote` has stopped the pipeline.
-pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: CancellationToken) -> Result<()> {
     let _ownership = match work::own(&route.local, &route.status, &stop).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
     };
     route.local.save_end_reason("");
-    let (halt, mut halted) = watch::channel(false);
-    let (_open, closed) = watch::channel(false);
+    let halt = CancellationToken::new();
     let schedule = Arc::new(Mutex::new(Schedule::new(route.copier.layout, route.pipeline.list_every)));
-    let serving = Server::bind(&route.local)?
-        .serve(Arc::new(RunHandler { status: route.status.clone(), halt, schedule: Arc::clone(&schedule) }), closed);
+    let serving = Server::bind(&route.local)?.serve(
+        Arc::new(RunHandler { status: route.status.clone(), halt: halt.clone(), schedule: Arc::clone(&schedule) }),
+        CancellationToken::new(),
+    );
     let ending = async {
         tokio::select! {
             biased;
-            () = stopping(&mut stop) => Ok(()),
-            () = stopping(&mut halted) => Err(Error::transient(PROMOTED)),
+            () = stop.cancelled() => Ok(()),
+            () = halt.cancelled() => Err(Error::transient(PROMOTED)),
         }
     };
     let ended = tokio::select! {
@@ -325,7 +326,7 @@ impl Follower<'_> {
 /// Answers requests on the control socket.
 struct RunHandler {
     status: Shared,
-    halt: watch::Sender<bool>,
+    halt: CancellationToken,
     schedule: Arc<Mutex<Schedule>>,
 }
 
@@ -334,7 +335,10 @@ impl Handler for RunHandler {
         Box::pin(async move {
             match request {
                 Request::Status => Ok(json!(View::from(&self.status.get()))),
-                Request::Stop => Ok(json!(self.halt.send_replace(true))),
+                Request::Stop => {
+                    self.halt.cancel();
+                    Ok(json!({}))
+                }
                 // The client has copied the missing objects itself. A listing brings the status up to date.
                 Request::Repair => {
                     self.schedule.lock().force_full_listing();

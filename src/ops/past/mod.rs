@@ -17,7 +17,7 @@ use driftless_core::store::Store;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use self::wrappers::{KeepExisting, NoResync, NoScan};
 use crate::config::{Config, Pipeline as Configured};
@@ -25,7 +25,7 @@ use crate::ops::journal::Bound;
 use crate::ops::local::Local;
 use crate::ops::route::{Route, open, sink_of};
 use crate::ops::shared::{Log, leader};
-use crate::ops::{owner, stopping, wall_clock, work};
+use crate::ops::{halt_on, owner, wall_clock, work};
 
 /// A replay or restore of one pipeline.
 pub(super) struct PastRun<'c> {
@@ -261,15 +261,14 @@ impl<'c> PastRun<'c> {
         past: &Past,
         needs: u64,
         status: Shared,
-        stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> Result<bool> {
         let ownership = self.own()?;
         let guard = self.refuse_live(&route).await?;
         self.register(needs).await;
-        let (halt, halted) = watch::channel(false);
-        let halting = tokio::spawn(until_either(past.done(), stop, halt));
+        let halt = stop.child_token();
         let (owner, configured) = (ownership.owner().clone(), self.configured);
-        let mut pipeline = work::pipeline(&route, self.config, configured, owner, false, status, halted)?;
+        let mut pipeline = work::pipeline(&route, self.config, configured, owner, false, status, halt.clone())?;
         pipeline.source = Arc::new(NoResync(Arc::clone(&pipeline.source)));
         pipeline.guard = guard;
         // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
@@ -283,7 +282,7 @@ impl<'c> PastRun<'c> {
             self.mark_replica(sink.as_ref(), ownership.owner()).await?;
         }
         let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
-        let result = pipeline.run(&mut repairs).await;
+        let (result, _) = halt_on(past.done(), &halt, pipeline.run(&mut repairs)).await;
         // Mark the replica again. Its own pipeline may have reacted to the first mark, and resynced before our last
         // writes arrived.
         if let Some(sink) = &route.sink.sink {
@@ -292,7 +291,7 @@ impl<'c> PastRun<'c> {
                 marked?;
             }
         }
-        halting.abort();
+
         let sink = Arc::clone(&pipeline.sink);
         drop(pipeline);
         if let Err(error) = result {
@@ -302,7 +301,7 @@ impl<'c> PastRun<'c> {
             }
             return Err(self.explained(error, past));
         }
-        if !*past.done().borrow() {
+        if !past.is_done() {
             return Ok(false);
         }
         if let Some(record) = sink.inspect(&self.stream).await? {
@@ -352,17 +351,6 @@ impl<'c> PastRun<'c> {
             );
         }
     }
-}
-
-/// Sets `halt` when the destination has everything (`done`), or when `stop` is set.
-async fn until_either(mut done: watch::Receiver<bool>, mut stop: watch::Receiver<bool>, halt: watch::Sender<bool>) {
-    tokio::select! {
-        () = stopping(&mut done) => {}
-        () = stopping(&mut stop) => {}
-    }
-    halt.send_replace(true);
-    // Do not drop `halt` before the caller aborts this task.
-    std::future::pending::<()>().await;
 }
 
 /// Finds a time or position in a journal. Returns `None` if the journal does not reach back that far.

@@ -8,7 +8,7 @@ use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
 use driftless_engine::status::{Shared, State, Status};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
@@ -126,8 +126,8 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
     let lost = receipts.iter().filter(|receipt| receipt.source == Source::Lost).map(|receipt| &*receipt.pipeline);
     let work = Pipelines::open(config, &lost.collect::<Vec<_>>())?;
     let statuses: Vec<_> = work.statuses().iter().map(|(status, _)| status.clone()).collect();
-    let (stop, stopped) = watch::channel(false);
-    let mut running = Box::pin(work.run(Arc::clone(config), true, stopped));
+    let stop = CancellationToken::new();
+    let mut running = Box::pin(work.run(Arc::clone(config), true, stop.clone()));
     let all = async {
         for (pipeline, ((status, goal), receipt)) in
             config.pipelines.iter().zip(statuses.iter().zip(&goals).zip(receipts))
@@ -142,7 +142,7 @@ pub async fn catch_up(config: &Arc<Config>, receipts: &mut [Receipt]) -> Result<
         }
         done = all => done,
     };
-    stop.send_replace(true);
+    stop.cancel();
     running.await?;
     done.map(|()| true)
 }

@@ -17,7 +17,8 @@ use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
 use driftless_core::telemetry::waits::{of_stream, waiting};
 use driftless_core::timing::Timing;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::lane::heartbeat::Heartbeat;
@@ -41,13 +42,13 @@ pub struct Signals {
     pub changes: Arc<AtomicU64>,
     /// Set when the session is over: a lane that is about to retry gives up.
     pub over: Arc<AtomicBool>,
-    /// Becomes true when the process has to stop.
-    pub stop: watch::Receiver<bool>,
+    /// Cancelled when the process has to stop.
+    pub stop: CancellationToken,
 }
 
 impl Signals {
     /// Creates the signals of a new session.
-    pub fn new(stop: watch::Receiver<bool>) -> Self {
+    pub fn new(stop: CancellationToken) -> Self {
         let (progress, changes, over) = (Arc::default(), Arc::default(), Arc::default());
         Self { progress, read_ahead: ReadAhead::default(), changes, over, stop }
     }
@@ -70,22 +71,11 @@ impl Signals {
     }
 }
 
-/// Waits until `stop` asks the process to stop.
-async fn stopping(stop: &watch::Receiver<bool>) {
-    if stop.clone().wait_for(|stop| *stop).await.is_err() {
-        // The sender is gone, so no stop can be requested any more.
-        std::future::pending::<()>().await;
-    }
-}
-
 /// Runs `work`. If `stop` asks the process to stop first, cancels it and returns the error `Stopped`.
-pub(crate) async fn unless_stopped<T>(
-    stop: &watch::Receiver<bool>,
-    work: impl Future<Output = Result<T>>,
-) -> Result<T> {
+pub(crate) async fn unless_stopped<T>(stop: &CancellationToken, work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         biased;
-        () = stopping(stop) => Err(Error::stopped()),
+        () = stop.cancelled() => Err(Error::stopped()),
         done = work => done,
     }
 }
@@ -336,7 +326,7 @@ async fn unless_stop_times_out<T>(
 ) -> Option<T> {
     let timeout = async {
         let Some(refused) = refused else { return std::future::pending().await };
-        stopping(&signals.stop).await;
+        signals.stop.cancelled().await;
         clock.sleep((refused + grace).saturating_sub(clock.now())).await;
     };
     tokio::select! {

@@ -16,7 +16,8 @@ use driftless_engine::pipeline::{Pipeline, RepairRequest, Settings};
 use driftless_engine::plan;
 use driftless_engine::status::{Shared, State, Status};
 use driftless_testkit::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use crate::faults::Swarm;
 use crate::machine::{Machine, Pid};
@@ -109,7 +110,7 @@ struct Process {
     pid: Pid,
     owner: &'static str,
     status: Shared,
-    stop: watch::Sender<bool>,
+    stop: CancellationToken,
     repairs: mpsc::Sender<RepairRequest>,
     exit: Arc<Mutex<Option<Outcome<()>>>>,
     frozen: bool,
@@ -120,7 +121,7 @@ struct Process {
 
 impl Process {
     fn stop(&self) {
-        self.stop.send_replace(true);
+        self.stop.cancel();
     }
 }
 
@@ -328,7 +329,7 @@ impl Run {
         let mut ended = vec![];
         for process in &self.processes {
             if let Some(result) = process.exit.lock().unwrap().take() {
-                ended.push((process.pid, *process.stop.borrow(), result));
+                ended.push((process.pid, process.stop.is_cancelled(), result));
             }
         }
         for (pid, told, result) in ended {
@@ -369,7 +370,7 @@ impl Run {
         self.next_pid += 1;
         self.say(|_| format!("process {pid} starts as {owner:?}, takeover {takeover}"));
         let scope = Scope { layout: "memory".into(), extent: EXTENT.into(), lanes: self.shape.lanes };
-        let (stop, stopped) = watch::channel(false);
+        let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
         let status = Shared::new(self.stream.as_str());
         let pipeline = Pipeline {
@@ -398,7 +399,7 @@ impl Run {
             clock: Arc::new(self.machine.clock.clone()),
             host: self.machine.host(pid),
             status: status.clone(),
-            stop: stopped,
+            stop: stop.clone(),
         };
         let exit = Arc::new(Mutex::new(None));
         let told = Arc::clone(&exit);

@@ -26,7 +26,7 @@ use driftless_core::model::{Checkpoint, Micros, Position};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Fut, Source, Tail};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 pub use self::base::{Base, base};
 pub use self::pages::{EmptyStore, Pages};
@@ -75,7 +75,7 @@ struct Shared {
     /// Whether the engine has asked the tail for a batch. From then on, `Past::head` returns the end of the span.
     polled: AtomicBool,
     /// Whether the destination has stored the whole span durably.
-    done: watch::Sender<bool>,
+    done: CancellationToken,
     /// The last error from reading the journal.
     last_error: Mutex<Option<(Fault, String)>>,
 }
@@ -83,13 +83,18 @@ struct Shared {
 impl Past {
     /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: Span, speed: Speed) -> Arc<Self> {
-        let (polled, done, last_error) = (AtomicBool::new(false), watch::Sender::new(false), Mutex::default());
+        let (polled, done, last_error) = (AtomicBool::new(false), CancellationToken::new(), Mutex::default());
         Arc::new(Self(Arc::new(Shared { span, speed, polled, done, last_error })))
     }
 
-    /// Returns a receiver that becomes true when the destination has stored the whole span durably.
-    pub fn done(&self) -> watch::Receiver<bool> {
-        self.0.done.subscribe()
+    /// Waits until the destination has stored the whole span durably.
+    pub async fn done(&self) {
+        self.0.done.cancelled().await;
+    }
+
+    /// Returns whether the destination has stored the whole span durably.
+    pub fn is_done(&self) -> bool {
+        self.0.done.is_cancelled()
     }
 
     /// Returns the last error from reading the journal, if there was one.
@@ -103,7 +108,7 @@ impl Shared {
     /// Notes that the destination durably has everything up to `upto`.
     fn passed(&self, upto: &Checkpoint) {
         if upto.covers(&self.span.end) {
-            self.done.send_replace(true);
+            self.done.cancel();
         }
     }
 

@@ -349,9 +349,9 @@ async fn replay_waits_until_the_complete_state_is_durable() {
         tokio::time::timeout(Duration::from_millis(50), tail.next()).await.is_err(),
         "nothing follows after the end"
     );
-    assert!(!*past.done().borrow());
+    assert!(!past.is_done());
     tail.release(&at(spot(3))).await.unwrap();
-    assert!(*past.done().borrow());
+    assert!(past.is_done());
 }
 
 #[tokio::test]
