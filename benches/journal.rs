@@ -33,7 +33,7 @@ use driftless_core::source::{Fut, Source, Tail};
 use driftless_core::timing::Timing;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::pipeline::{Mode, Pipeline, Settings};
 use driftless_engine::status::Shared;
 use driftless_journal::past::{EmptyStore, Past, Span, Speed};
 use driftless_journal::relay::{Ack, Relay, RelaySettings};
@@ -147,8 +147,6 @@ fn place(n: usize) -> Position {
 }
 
 impl Source for Supply {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(self.end())) })
     }
@@ -480,6 +478,7 @@ async fn engine(span: Span, total: u64) -> Duration {
             parallel: 1,
             force: true,
             prune: false,
+            mode: Mode::Mirror,
             starts_with_diff: false,
             replace_copy: false,
             takeover: false,

@@ -14,7 +14,7 @@ use driftless_core::source::Source;
 use driftless_core::timing::Timing;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::pipeline::{Mode, Pipeline, Settings};
 use driftless_engine::status::Shared;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
@@ -74,6 +74,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             parallel: 1,
             force: true,
             prune: false,
+            mode: Mode::Mirror,
             starts_with_diff: false,
             replace_copy: false,
             takeover: false,

@@ -104,7 +104,7 @@ async fn promote_objects(
 /// shares its destination with a pipeline that was not chosen.
 async fn refuse_conflicts(config: &Config, all: &Config) -> Result<()> {
     promote::refuse_two_copies_of_a_cluster(config)?;
-    let place = |route: &Route| (route.sink.describe().to_owned(), route.sink.promotion_stream());
+    let place = |route: &Route| (route.sink.place.clone(), route.sink.promotion_stream());
     for other in all.pipelines.iter().filter(|other| !config.pipelines.iter().any(|one| one.name == other.name)) {
         let there = Route::open(all, other)?;
         for one in &config.pipelines {
@@ -114,7 +114,7 @@ async fn refuse_conflicts(config: &Config, all: &Config) -> Result<()> {
             }
             // If the other destination does not answer, assume that it was not promoted.
             let is_live = one.shares.contains(&other.name) && matches!(promote::mark::read(&there).await, Ok(Some(_)));
-            if is_live && there.sink.layout == Layout::Teleport {
+            if is_live && there.is_cluster() {
                 return refused("is another copy of the same cluster, and was promoted already");
             }
         }

@@ -1,8 +1,7 @@
 //! The page of the status server: how much data would be lost now, and what each pipeline does. It is one HTML document
 //! without scripts, which the browser reloads every second. It changes nothing and holds no secret.
 
-use driftless_core::model::Micros;
-use driftless_engine::flow::live_cluster::time;
+use driftless_core::model::{Micros, time};
 use driftless_engine::status::{State, Status};
 
 use crate::cli::history::{Event, History, risk};

@@ -7,8 +7,7 @@ use std::io::{ErrorKind, Write};
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Level;
-use driftless_engine::flow::live_cluster::time;
+use driftless_core::model::{Level, time};
 use serde::Serialize;
 use serde_json::json;
 

@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::ops::route::open;
 use crate::ops::shared::{is_journaled, leader, reader};
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
@@ -38,9 +37,8 @@ pub async fn capture(config: &Config, stop: &CancellationToken) -> Result<()> {
         if readers.iter().any(|(known, _)| known == name) {
             continue;
         }
-        let opened = open(config, pipeline, Side::Source)?;
-        let source = opened.source.zip(opened.followed);
-        let source = source.ok_or_else(|| Error::bug(format!("cannot capture {name}: no source is open")))?;
+        let opened = config.open_source(pipeline)?;
+        let source = (opened.source, opened.followed);
         readers.push((name.to_owned(), reader(config, pipeline, name, Ack::Journal, source)?));
     }
     let mut running = JoinSet::new();

@@ -2,8 +2,9 @@
 //!
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
-use driftless_core::endpoint::{Endpoint, Side};
+use driftless_core::endpoint::{Capacity, Inspect, Side, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::guard::Guard as _;
 use driftless_core::model::{Finding, Layout, Level, Owner, Slice, StreamRecord};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
@@ -15,7 +16,7 @@ use crate::config::{Config, Pipeline, Snapshot};
 use crate::ops::cost::cost;
 use crate::ops::objects::{self, ObjectRoute};
 use crate::ops::outcome::{CheckResult, Policy};
-use crate::ops::route::{Route, open};
+use crate::ops::route::Route;
 use crate::ops::status::inspect;
 use crate::ops::{owner, pair, shared, work};
 
@@ -75,8 +76,8 @@ pub fn policies(config: &Config) -> Result<Vec<Policy>> {
     // All slices of a pipeline need the same policies.
     for pipeline in config.pipelines.iter().filter(|one| one.src.slice().is_none_or(|slice| slice.index == 0)) {
         let route = Route::open(config, pipeline)?;
-        let servers = (route.sink.layout == Layout::Teleport).then(|| route.sink.server_policy()).flatten();
-        let policies = [("src", route.source.policy()), ("dst", route.sink.policy()), ("auth_servers", servers)];
+        let servers = route.sink.server_policy.clone().filter(|_| route.is_cluster());
+        let policies = [("src", route.source.policy), ("dst", route.sink.policy), ("auth_servers", servers)];
         for (side, policy) in policies {
             let side = side.to_owned();
             all.extend(policy.map(|policy| Policy { name: pipeline.name.clone(), side, policy }));
@@ -112,9 +113,9 @@ impl Findings {
     /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
     fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
         let before = self.list.len();
-        for side in [Side::Source, Side::Sink] {
-            if let Err(error) = open(config, pipeline, side) {
-                self.error(&side.to_string(), &error);
+        for (side, failed) in [("src", config.open_source(pipeline).err()), ("dst", config.open_sink(pipeline).err())] {
+            if let Some(error) = failed {
+                self.error(side, &error);
             }
         }
         if self.list.len() == before {
@@ -126,13 +127,18 @@ impl Findings {
         if let Err(error) = route.local.may_make() {
             self.error("", &error);
         }
-        self.check_side("src", &route.source).await;
+        self.check_side("src", &*route.source.inspector).await;
         if self.has_no_errors("src") {
             self.check_source(&route.source).await;
         }
-        self.check_side("dst", &route.sink).await;
+        self.check_side("dst", &*route.sink.inspector).await;
+        if !self.has_no_errors("dst") {
+            return;
+        }
         // A destination that does not exist yet holds nothing to check.
-        if !self.has_no_errors("dst") || !route.sink.has_database().await.unwrap_or(true) {
+        if let Some(database) = &route.sink.database
+            && !database.exists().await.unwrap_or(true)
+        {
             return;
         }
         if self.has_answered("src")
@@ -150,13 +156,13 @@ impl Findings {
             Some(record) => self.check_record(&route, record).await,
             None => self.check_contents(&route.sink, pipeline).await,
         }
-        self.refusals(&route, config, pipeline, record.as_ref()).await;
+        self.refusals(&route, config, record.as_ref()).await;
         for (side, finding) in pair::warnings(&route).await {
             self.add_all(side, vec![finding]);
         }
         if self.has_no_errors("src") {
-            self.check_unseen("src", &route.source).await;
-            self.check_unseen("dst", &route.sink).await;
+            self.check_unseen("src", &*route.source.inspector).await;
+            self.check_unseen("dst", &*route.sink.inspector).await;
         }
         if self.has_answered("src") {
             self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
@@ -164,7 +170,7 @@ impl Findings {
     }
 
     /// Warns of data on one side that driftless does not copy, or that `verify` does not compare.
-    async fn check_unseen(&mut self, name: &str, side: &Endpoint) {
+    async fn check_unseen(&mut self, name: &str, side: &dyn Inspect) {
         match side.unseen(false).await {
             Err(error) => self.error(name, &error),
             Ok(all) => all.iter().for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
@@ -172,15 +178,11 @@ impl Findings {
     }
 
     /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
-    async fn refusals(&mut self, route: &Route, config: &Config, pipeline: &Pipeline, record: Option<&StreamRecord>) {
+    async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&StreamRecord>) {
         let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
 
-        let pipeline =
-            work::pipeline(route, config, pipeline, owner, false, Shared::new(&self.name), CancellationToken::new());
-        let found = match pipeline {
-            Ok(pipeline) => refusals::refusals(&pipeline, record).await,
-            Err(error) => return self.error("", &error),
-        };
+        let pipeline = work::pipeline(route, config, owner, false, Shared::new(&self.name), CancellationToken::new());
+        let found = refusals::refusals(&pipeline, record).await;
         let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
         let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();
         if self.has_answered("src") {
@@ -192,11 +194,13 @@ impl Findings {
     /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
     /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
     async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
-        let (source, sink) = (&route.source, &route.sink);
-        let needs_scan = source.backend != sink.backend && source.layout == Layout::Teleport && !is_billed;
-        let Some((store, limit)) = source.store.as_ref().filter(|_| needs_scan).zip(sink.limit()) else { return };
+        let needs_scan =
+            route.pipeline.src.backend() != route.pipeline.dst.backend() && route.is_cluster() && !is_billed;
+        let Some(capacity @ Capacity { limit, .. }) = route.sink.capacity.as_ref().filter(|_| needs_scan) else {
+            return;
+        };
 
-        let cost = match cost(store.as_ref(), route.converter.as_ref(), sink).await {
+        let cost = match cost(&*route.source.store, &*route.converter, capacity).await {
             Ok(cost) => cost,
             Err(error) => return self.error("src", &error),
         };
@@ -225,7 +229,7 @@ impl Findings {
     }
 
     /// Adds the findings that the backend itself reports about a side.
-    async fn check_side(&mut self, name: &str, side: &Endpoint) {
+    async fn check_side(&mut self, name: &str, side: &dyn Inspect) {
         match side.findings().await {
             Err(error) => self.error(name, &error),
             Ok(findings) => self.add_all(name, findings),
@@ -239,15 +243,11 @@ impl Findings {
     }
 
     /// Checks that the source can report its head and its tables.
-    async fn check_source(&mut self, source: &Endpoint) {
-        if let Some(source) = &source.source
-            && let Err(error) = source.head().await
-        {
+    async fn check_source(&mut self, source: &SourceEndpoint) {
+        if let Err(error) = source.source.head().await {
             return self.error("src", &error);
         }
-        if let Some(store) = &source.store
-            && let Err(error) = store.tables().await
-        {
+        if let Err(error) = source.store.tables().await {
             self.error("src", &error);
         }
     }
@@ -255,7 +255,7 @@ impl Findings {
     /// Reports an error if a cluster runs on the destination.
     async fn check_live_cluster(&mut self, route: &Route, record: Option<&StreamRecord>) {
         let Some(guard) = route.guard() else { return };
-        if let Err(error) = guard.admit(record).await
+        if let Err(error) = guard.before_claim(record).await
             && error.fault() == Fault::Live
         {
             self.error("dst", &error);
@@ -263,7 +263,7 @@ impl Findings {
     }
 
     /// Reports what `run` will do to the data in a destination that has no record of this stream.
-    async fn check_contents(&mut self, sink: &Endpoint, pipeline: &Pipeline) {
+    async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &Pipeline) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
         if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
@@ -272,7 +272,7 @@ impl Findings {
         let extra = if pipeline.is_audit { "keeps" } else { "removes" };
         let what =
             format!("holds data: `run` overwrites what differs from the source, and {extra} what the source lacks");
-        self.add("dst", Level::Note, format!("{} {what}", sink.describe()), "");
+        self.add("dst", Level::Note, format!("{} {what}", sink.place), "");
     }
 
     async fn check_record(&mut self, route: &Route, record: &StreamRecord) {
@@ -290,7 +290,7 @@ impl Findings {
             self.add("dst", Level::Warning, what, "");
         }
         // Several processes share the partitions of a topic.
-        if route.source.topic().is_none()
+        if route.source.topic.is_none()
             && let Some(owner) = self.live_owner(route, record).await
         {
             let what = format!("another process runs the pipeline ({})", owner.0);
@@ -311,8 +311,8 @@ impl Findings {
 }
 
 /// Returns whether a destination has any row within the stream's tables.
-async fn holds_data(sink: &Endpoint) -> Result<bool> {
-    let Some(store) = &sink.store else { return Ok(false) };
+async fn holds_data(sink: &SinkEndpoint) -> Result<bool> {
+    let store = &sink.store;
     for range in store.ranges(1).await? {
         if preflight::has_rows(&**store, &range).await? {
             return Ok(true);

@@ -1,5 +1,6 @@
 //! `clone`: makes one complete copy of each configured pipeline, one after the other, and exits.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::error::Result;
@@ -19,9 +20,8 @@ use crate::ops::{owner, pair, work};
 ///
 /// # Errors
 /// The error that ended the copy.
-pub(super) async fn once(mut work: Work, route: &Route, pipeline: &Pipeline) -> Result<Option<copy_once::Copied>> {
-    let sides = work::sides(route, pipeline.lag_budget)?;
-    (work.source_store, work.sink_store) = (sides.source_store, sides.sink_store);
+pub(super) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_once::Copied>> {
+    (work.source_store, work.sink_store) = (Arc::clone(&route.source.store), Arc::clone(&route.sink.store));
     work.run_once().await
 }
 
@@ -51,9 +51,9 @@ pub async fn copy(
         () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
-    let demotion = Some(mark::demotion(&route, &owner)?);
-    let work = Work { demotion, ..work::pipeline(&route, config, pipeline, owner, takeover, status, stop)? };
-    let Some(copied) = once(work, &route, pipeline).await? else { return Ok(None) };
+    let demotion = Some(mark::demotion(&route, &owner));
+    let work = Work { demotion, ..work::pipeline(&route, config, owner, takeover, status, stop) };
+    let Some(copied) = once(work, &route).await? else { return Ok(None) };
     if copied.kept > 0 {
         tracing::warn!(
             stream = %route.stream,

@@ -4,7 +4,7 @@
 //! they need the copy.
 
 use driftless_core::convert::{Converter, LeftOut, Verdict};
-use driftless_core::endpoint::Endpoint;
+use driftless_core::endpoint::Capacity;
 use driftless_core::error::Result;
 use driftless_core::model::{Row, shown};
 use driftless_core::pages;
@@ -32,7 +32,7 @@ pub struct Cost {
 ///
 /// # Errors
 /// When the source cannot be read.
-pub async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Endpoint) -> Result<Cost> {
+pub async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Capacity) -> Result<Cost> {
     let (mut cost, mut body) = (Cost::default(), Vec::new());
     let now = wall_clock();
     let count = |row: Row<'_>| {
@@ -40,8 +40,8 @@ pub async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Endpoint)
         match converter.translate(row, now, &mut body)? {
             Verdict::Body => {
                 cost.items += 1;
-                if let Some(units) = sink.write_units(row.key, &body)? {
-                    *cost.units.get_or_insert(0) += units;
+                if let Some(units) = sink.write_units {
+                    *cost.units.get_or_insert(0) += units(row.key, &body)?;
                 }
             }
             Verdict::LeaveOut(LeftOut::TooLarge) => {

@@ -34,7 +34,6 @@ use crate::ops::local::Local;
 use crate::ops::owner;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
-use crate::registry::bodies;
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
@@ -182,7 +181,7 @@ impl Scratch {
     async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
         let Some(store) = &route.whole_source else { return Err(Error::bug("cannot open the drill's scratch copy")) };
-        let bodies = bodies(route.source.backend)?;
+        let [bodies, _] = route.codecs.clone();
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
         let begun = Instant::now();

@@ -13,7 +13,6 @@ use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::outcome::Dropped;
-use crate::ops::route::open;
 use crate::ops::shared::leader;
 use crate::ops::unchosen_readers;
 
@@ -46,7 +45,9 @@ pub async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
             continue;
         };
         // Open the source only: a destination that no longer exists is a good reason to drop a slot.
-        for Finding { level, what, advice } in open(config, pipeline, Side::Source)?.drop_slot().await? {
+        let none = "cannot drop the slot: only a PostgreSQL source has one, so there is nothing to remove";
+        let slot = config.open_source(pipeline)?.slot.ok_or_else(|| Error::config(none))?;
+        for Finding { level, what, advice } in slot.remove().await? {
             done.push(Dropped { name: pipeline.name.clone(), what, advice, stays: level == Level::Error });
         }
     }

@@ -44,7 +44,7 @@ pub async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     let mut done = Vec::new();
     for Idle { pipeline, route, ownership, .. } in &all {
         release(route, ownership.owner()).await?;
-        done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.describe())));
+        done.push((pipeline.name.clone(), format!("removed its records from {}", route.sink.place)));
         let stays = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         done.extend(pipeline.dst.is_topic().then(|| (pipeline.name.clone(), stays.to_owned())));
         let slot = drop_slot(config, pipeline, route, Source::Answers).await;

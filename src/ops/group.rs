@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use driftless_core::endpoint::Topic;
+use driftless_core::endpoint::TopicReader;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::Assignment;
 use driftless_engine::report;
@@ -21,7 +21,7 @@ const AFTER_FENCE: Duration = Duration::from_secs(3);
 
 /// One stream's membership in the consumer group.
 pub(super) struct Member<'a> {
-    topic: &'a dyn Topic,
+    topic: &'a dyn TopicReader,
     assignment: watch::Receiver<Assignment>,
     status: &'a Shared,
     stop: CancellationToken,
@@ -29,7 +29,7 @@ pub(super) struct Member<'a> {
 
 impl<'a> Member<'a> {
     /// Joins the group.
-    pub(super) fn join(topic: &'a dyn Topic, status: &'a Shared, stop: CancellationToken) -> Result<Self> {
+    pub(super) fn join(topic: &'a dyn TopicReader, status: &'a Shared, stop: CancellationToken) -> Result<Self> {
         Ok(Self { topic, assignment: topic.join()?, status, stop })
     }
 

@@ -13,7 +13,8 @@ use crate::ops::route::Route;
 /// # Errors
 /// Config, with the name of that stream.
 pub async fn refuse(route: &Route, place: &str) -> Result<()> {
-    match route.source.inbound_stream(place).await? {
+    let Some(slot) = &route.source.slot else { return Ok(()) };
+    match slot.inbound_stream(place).await? {
         None => Ok(()),
         Some(stream) => Err(Error::config(format!(
             "cannot open {}: pipeline {stream:?} is running and copies from `dst` into `src`, so each change would \
@@ -26,10 +27,10 @@ pub async fn refuse(route: &Route, place: &str) -> Result<()> {
 /// Returns the destination's identity if this pipeline must watch for the opposite stream. Only one of the two streams
 /// watches: the stream whose source has the greater identity.
 async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
-    if route.source.backend != route.sink.backend || !route.source.can_find_inbound_stream() {
+    if route.pipeline.src.backend() != route.pipeline.dst.backend() || route.source.slot.is_none() {
         return Ok(None);
     }
-    let (source, sink) = (route.source.identity().await?, route.sink.identity().await?);
+    let (source, sink) = (route.source.inspector.identity().await?, route.sink.inspector.identity().await?);
     Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
 }
 

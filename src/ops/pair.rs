@@ -20,11 +20,8 @@ pub async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
 }
 
 async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
-    let tables = match &route.source.store {
-        Some(store) => store.tables().await?,
-        None => Vec::new(),
-    };
-    let (source, sink) = tokio::try_join!(route.source.facts(&tables), route.sink.facts(&tables))?;
+    let tables = route.source.store.tables().await?;
+    let (source, sink) = tokio::try_join!(route.source.inspector.facts(&tables), route.sink.inspector.facts(&tables))?;
     Ok(facts::warnings(&source, &sink))
 }
 

@@ -21,17 +21,6 @@ const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Pause before another request, after the running process went away.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Wraps a source that another process follows, and asks that process for the head if necessary.
-pub(super) struct RemoteHead {
-    /// The wrapped source, opened by this process.
-    pub(super) inner: Arc<dyn Source>,
-    /// Local state of the process that follows the source, with its control socket.
-    pub(super) local: Local,
-    /// The checkpoint that all lanes of the copy have passed. After a gap, `inner` may report a head with partitions
-    /// that this checkpoint lacks. The wrapper then asks the running process for the head instead.
-    pub(super) frontier: Checkpoint,
-}
-
 /// Asks the running process for the source's head. If the process is behind, the answer may come only after the process
 /// has caught up. Returns `None` if no process runs.
 async fn ask(local: &Local) -> Result<Option<Value>> {
@@ -46,49 +35,16 @@ async fn ask(local: &Local) -> Result<Option<Value>> {
     }
 }
 
-impl Source for RemoteHead {
-    /// Returns an empty checkpoint if neither the source nor a running process knows the head.
-    fn head(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(async {
-            let head = self.inner.head().await?;
-            let is_known = head.iter().all(|(partition, _)| self.frontier.names(partition));
-            if !head.is_empty() && (is_known || self.frontier.is_empty()) {
-                return Ok(head);
-            }
-            match ask(&self.local).await? {
-                Some(answer) => from_json(&answer),
-                None => Ok(head),
-            }
-        })
+/// Returns the head of `source`, which the process in `local` follows. Asks that process if the source does not know its
+/// head, or names partitions that the copy's `frontier` lacks, as after a gap. Returns an empty checkpoint if neither
+/// knows the head.
+pub(super) async fn head(source: Arc<dyn Source>, local: Local, frontier: Checkpoint) -> Result<Checkpoint> {
+    let head = source.head().await?;
+    let is_known = head.iter().all(|(partition, _)| frontier.names(partition));
+    if !head.is_empty() && (is_known || frontier.is_empty()) {
+        return Ok(head);
     }
-
-    fn pin(&self) -> Fut<'_, Checkpoint> {
-        self.inner.pin()
-    }
-
-    fn repin(&self) -> Fut<'_, Checkpoint> {
-        self.inner.repin()
-    }
-
-    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
-        self.inner.kept()
-    }
-
-    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
-        self.inner.keep(from)
-    }
-
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
-        self.inner.tail(from, pool)
-    }
-
-    fn problem(&self) -> Option<String> {
-        self.inner.problem()
-    }
-
-    fn is_near_limit(&self) -> bool {
-        self.inner.is_near_limit()
-    }
+    ask(&local).await?.map_or(Ok(head), |answer| from_json(&answer))
 }
 
 /// Converts a head to JSON for the control socket. Leaves out closed partitions: a copy that has the changes of a child

@@ -80,13 +80,13 @@ pub async fn dry_run(
     let work = PastRun::new(config, pipeline, "replay", options.force)?;
     let covers = find(&work, options, options.request()).await?;
     let (found, past, route) = open(&work, &covers, Speed::Max).await?;
-    let source = route.source.source.as_ref().ok_or_else(|| Error::bug("cannot replay: no source is open"))?;
+
     let pool = Pool::for_memory(config.memory_of_one());
-    let mut tail = source.tail(&covers.begin, &pool).await?;
+    let mut tail = route.source.source.tail(&covers.begin, &pool).await?;
     let mut planned = Vec::new();
     while !past.is_done() {
         let batch = tail.next().await?;
-        count(&batch, route.source.layout, &mut planned);
+        count(&batch, pipeline.src.layout(), &mut planned);
         let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
         tail.release(&upto).await?;
     }

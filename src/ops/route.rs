@@ -5,25 +5,26 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Converter;
-use driftless_core::endpoint::{Endpoint, MIRRORED, PipelineOptions, Side};
+use driftless_core::convert::{Codec, Converter};
+use driftless_core::endpoint::{PipelineOptions, Side, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, Scope, Slice, StreamId, Unseen};
 use driftless_core::sink::Sink;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
+use driftless_core::transform::Transform;
 use driftless_engine::clock::RealClock;
-use driftless_engine::flow::live_cluster::{AskPromotions, Guard};
-use driftless_teleport::audit;
+use driftless_engine::pipeline::Mode;
 use driftless_teleport::audit::conversion::Conversion;
-use driftless_teleport::filter::StreamFilter;
 use driftless_teleport::filter::rules::Profile;
+use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
+use driftless_teleport::{audit, filter};
 
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::ops::local::Local;
 use crate::ops::{opposite, shared};
-use crate::registry::{bodies, converter, events};
+use crate::registry::{codec, converter, events};
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
 pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
@@ -32,22 +33,24 @@ pub type Followed = (Arc<dyn Source>, Arc<dyn Store>);
 pub struct Route {
     /// Stream name.
     pub stream: StreamId,
+    /// The pipeline's configuration.
+    pub pipeline: Pipeline,
     /// The source of the changes.
-    pub source: Endpoint,
+    pub source: SourceEndpoint,
     /// The destination of the changes.
-    pub sink: Endpoint,
+    pub sink: SinkEndpoint,
     /// The source, opened as a destination so that its promotion mark can be read. `None` in three cases: the source is
     /// lost, the source is a past state from a journal, or a side is a topic.
-    pub source_as_sink: Option<Endpoint>,
+    pub source_as_sink: Option<SinkEndpoint>,
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
     /// all partitions. `None` if the source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
     /// The destination's rows, including those that the stream's filter hides.
-    pub whole_sink: Option<Arc<dyn Store>>,
+    pub whole_sink: Arc<dyn Store>,
     /// Whether the user lets driftless write over a live cluster.
     pub overwrites: bool,
-    /// Whether the stream refreshes a running test cluster. If so, auth servers may use the destination meanwhile.
-    pub refreshes: bool,
+    /// Decode the items of the source and of the destination.
+    pub codecs: [Arc<dyn Codec>; 2],
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
     /// What the stream covers, and its number of lanes.
@@ -56,10 +59,9 @@ pub struct Route {
     pub keeps_lanes: bool,
     /// The pipeline's directory for local state.
     pub local: Local,
-    /// The topic partition that this stream copies. Set only if the pipeline has one stream per partition.
-    slice: Option<Slice>,
-    /// Wraps the source to announce uploaded recordings and to convert events. Set only for an audit pipeline.
-    audit: Option<Arc<audit::source::SourceWrapper>>,
+
+    /// Announces uploaded recordings, and converts events. Set only for an audit pipeline.
+    audit: Option<Arc<audit::source::EventTransform>>,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
 }
@@ -84,13 +86,13 @@ impl Route {
         is_lost: bool,
         through: &mut dyn FnMut(Followed) -> Result<Arc<dyn Source>>,
     ) -> Result<Self> {
-        let mut source = open(config, pipeline, Side::Source).map_err(|error| named(error, config, pipeline))?;
+        let mut source = config.open_source(pipeline).map_err(|error| named(error, config, pipeline))?;
         if is_lost {
             source.mark_lost();
         }
-        let followed = source.source.take().zip(source.followed.clone());
-        source.source = followed.map(through).transpose()?;
-        let whole_source = source.topic().map(|topic| topic.heartbeats()).or_else(|| source.store.clone());
+        source.source = through((source.source, Arc::clone(&source.followed)))?;
+        let whole_source =
+            Some(source.topic.as_ref().map_or_else(|| Arc::clone(&source.store), |topic| topic.heartbeats()));
         // If either side is a topic, `promote` never marks the source.
         let source_as_sink = (!pipeline.has_topic() && !is_lost).then(|| open_as_sink(config, pipeline)).transpose();
         let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
@@ -98,11 +100,9 @@ impl Route {
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
         let mut route = Self { whole_source, source_as_sink, ..route };
         if pipeline.is_audit {
-            route.wrap_audit(conversion)?;
+            route.adapt_to_audit(conversion)?;
         }
-        if let (Some(sink), Some(store)) = (&route.sink.sink, &route.source.followed) {
-            sink.attach_source(store);
-        }
+        route.sink.sink.attach_source(&route.source.followed);
         Ok(route)
     }
 
@@ -110,12 +110,13 @@ impl Route {
     ///
     /// # Errors
     /// Those of [`Route::open`]. Config, if audit events would have to be converted for another backend.
-    pub fn between(config: &Config, pipeline: &Pipeline, source: Endpoint) -> Result<Self> {
+    pub fn between(config: &Config, pipeline: &Pipeline, source: SourceEndpoint) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(
                 "cannot restore or replay {}: these commands cannot convert audit events for another backend; use a \
                  destination of type {}",
-                pipeline.name, source.backend
+                pipeline.name,
+                pipeline.src.backend()
             )));
         }
         Self::converted(config, pipeline, source, None)
@@ -124,28 +125,40 @@ impl Route {
     fn converted(
         config: &Config,
         pipeline: &Pipeline,
-        mut source: Endpoint,
+        mut source: SourceEndpoint,
         conversion: Option<Arc<Conversion>>,
     ) -> Result<Self> {
-        let mut sink = open(config, pipeline, Side::Sink).map_err(|error| named(error, config, pipeline))?;
-        // No cluster can run on a topic.
-        let whole_sink = sink.store.clone().filter(|_| !pipeline.dst.is_topic());
-        let slice = pipeline.src.slice();
-        if let Some(slice) = slice {
-            sink.slice(slice, source.store.clone());
+        let mut sink = config.open_sink(pipeline).map_err(|error| named(error, config, pipeline))?;
+        let whole_sink = Arc::clone(&sink.store);
+        let (src, dst, layout) = (&*pipeline.src, &*pipeline.dst, pipeline.src.layout());
+        if let Some(slice) = src.slice() {
+            if layout == Layout::Raw {
+                sink.follow_tables_of(&source.store);
+            }
+            sink.followed = Arc::clone(&sink.store);
+            sink.transform(&(Arc::new(slice) as Arc<dyn Transform>));
         }
         // A topic stores raw bodies in the encoding of the backend on the other side.
-        let (from, to) = match source.layout {
-            Layout::Raw if pipeline.src.is_topic() => (sink.backend, sink.backend),
-            Layout::Raw if pipeline.dst.is_topic() => (source.backend, source.backend),
-            _ => (source.backend, sink.backend),
+        let (from, to) = match layout {
+            Layout::Raw if src.is_topic() => (dst, dst),
+            Layout::Raw if dst.is_topic() => (src, src),
+            _ => (src, dst),
         };
-        filter(pipeline, &mut source, &mut sink).map_err(|error| named(error, config, pipeline))?;
+        let codecs = [codec(src)?, codec(dst)?];
+        if layout == Layout::Teleport {
+            let [of_source, of_sink] = codecs.clone();
+            let filters = filter::transforms(&pipeline.name, &pipeline.rules, of_source, of_sink);
+            let [of_source, of_sink] = filters.map_err(|error| named(error, config, pipeline))?;
+            source.transform(&of_source);
+            sink.transform(&of_sink);
+        }
+        let largest = sink.capacity.as_ref().map(|capacity| capacity.largest.clone()).unwrap_or_default();
         Ok(Self {
+            pipeline: pipeline.clone(),
             stream: StreamId::new(pipeline.name.as_str()),
             converter: match conversion {
                 Some(conversion) => conversion,
-                None => converter(from, to, source.layout, &sink.largest())?,
+                None => converter(from.registration(), to.registration(), layout, &largest)?,
             },
             scope: scope(pipeline),
             keeps_lanes: pipeline.lanes == Lanes::Auto,
@@ -156,30 +169,34 @@ impl Route {
             whole_source: None,
             whole_sink,
             overwrites: config.overwrite_live_cluster,
-            refreshes: pipeline.rules.profile == Some(Profile::TestCluster),
-            slice,
+            codecs,
             audit: None,
             timing: config.timing,
         })
     }
 
-    /// Puts the wrappers of an audit pipeline around both sides.
-    fn wrap_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
-        let (source, sink) = (&mut self.source, &mut self.sink);
-        let table = conversion.as_ref().map(|conversion| conversion.sink.table());
-        if let Some(table) = table {
-            sink.sink = sink.sink.take().map(|sink| audit::sink::sink(sink, table));
+    /// Adapts both sides to audit events.
+    fn adapt_to_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
+        if let Some(table) = conversion.as_ref().map(|conversion| conversion.sink.table()) {
+            self.sink.sink = audit::sink::sink(Arc::clone(&self.sink.sink), table);
+            for store in [&mut self.sink.store, &mut self.sink.followed] {
+                *store = audit::sink::store(Arc::clone(store), table);
+            }
         }
-        for store in [&mut sink.store, &mut sink.followed] {
-            *store = store.take().map(|store| audit::sink::store(store, table));
-        }
-        let edge = audit::source::SourceWrapper::new(events(source.backend)?, conversion);
-        source.source = source.source.take().map(|source| edge.source(source));
-        for store in [&mut source.store, &mut source.followed] {
-            *store = store.take().map(|store| edge.store(store));
-        }
-        self.audit = Some(edge);
+        let transform = audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
+        self.source.transform(&(Arc::clone(&transform) as Arc<dyn Transform>));
+        self.audit = Some(transform);
         Ok(())
+    }
+
+    /// Whether the pipeline copies the state of a Teleport cluster.
+    pub fn is_cluster(&self) -> bool {
+        self.pipeline.dst.layout() == Layout::Teleport
+    }
+
+    /// Returns what becomes of rows that only the destination has.
+    pub fn mode(&self) -> Mode {
+        if self.pipeline.is_audit { Mode::Append } else { Mode::Mirror }
     }
 
     /// Calls `announce` with the session id of each `session.upload` event in the tail, before the engine gets the
@@ -192,20 +209,31 @@ impl Route {
 
     /// Returns the guard that keeps the stream from writing over a live cluster. Returns `None` if the user lets
     /// driftless write over one.
-    pub fn guard(&self) -> Option<Guard> {
-        let sink = self.whole_sink.clone().filter(|_| !self.overwrites)?;
-        let source = self.source_as_sink.as_ref().map(Endpoint::ask_promotion);
-        let promotions = AskPromotions { sink: self.sink.ask_promotion(), source };
-        let (stream, converter) = (self.stream.clone(), Arc::clone(&self.converter));
-        let clock = Arc::new(RealClock::default());
-        let (source, timeout) = (self.whole_source.clone(), self.timing.limits.answer);
-        let guard = Guard::new(stream, converter, promotions, source, sink, clock, timeout).within(self.slice);
-        Some(if self.refreshes { guard.without_heartbeats() } else { guard })
+    pub fn guard(&self) -> Option<ClusterGuard> {
+        // No cluster can run on a topic.
+        if self.overwrites || self.sink.topic.is_some() {
+            return None;
+        }
+        // Auth servers may use a test cluster while it is refreshed.
+        let has_heartbeats = self.is_cluster() && self.pipeline.rules.profile != Some(Profile::TestCluster);
+        let items =
+            |store, codec| has_heartbeats.then(|| ClusterStore { store: Arc::clone(store), codec: Arc::clone(codec) });
+        let [source_codec, sink_codec] = &self.codecs;
+        let watched = Watched {
+            stream: self.stream.clone(),
+            sink: self.sink.clone(),
+            source: self.source_as_sink.clone(),
+            sink_items: items(&self.whole_sink, sink_codec),
+            source_items: self.whole_source.as_ref().and_then(|store| items(store, source_codec)),
+            slice: self.pipeline.src.slice(),
+            source_timeout: self.timing.limits.answer,
+        };
+        Some(ClusterGuard::new(watched, Arc::clone(source_codec)))
     }
 
     /// Returns a text that names both sides by backend and place, in one line each.
     pub fn sides(&self) -> String {
-        format!("{}\n{}\n", self.source.describe(), self.sink.describe())
+        format!("{}\n{}\n", self.source.place, self.sink.place)
     }
 
     /// Fails if the pipeline's state folder records a different source or destination. This happens if two
@@ -236,19 +264,20 @@ impl Route {
     /// Config, if both sides are the same database, or replicas of one global table. Otherwise the error of the side
     /// that did not answer.
     pub async fn connect(&mut self) -> Result<()> {
-        self.sink.create_database().await?;
-        let sink = self.sink.identity().await?;
+        if let Some(database) = &self.sink.database {
+            database.create().await?;
+        }
+        let sink = self.sink.inspector.identity().await?;
         if let Some(guard) = self.guard() {
             // If the destination was promoted, fail now instead of waiting for the old source.
             guard.refuse_promoted().await?;
         }
         self.keep_lanes().await?;
-        let source = match self.source.identity().await {
+        let source = match self.source.inspector.identity().await {
             Ok(source) => source,
-            Err(error) if matches!(error.fault(), Fault::Transient | Fault::Refused) => match &self.sink.sink {
-                Some(sink) if sink.inspect(&self.stream).await?.is_some() => return Ok(()),
-                _ => return Err(error),
-            },
+            Err(error) if matches!(error.fault(), Fault::Transient | Fault::Refused) => {
+                return self.sink.sink.inspect(&self.stream).await?.map(drop).ok_or(error);
+            }
             Err(error) => return Err(error),
         };
         if source.is_some() && source == sink {
@@ -260,19 +289,23 @@ impl Route {
         if let Some(place) = &sink {
             opposite::refuse(self, place).await?;
         }
-        if self.source.mirrors(&self.sink).await? {
-            return Err(Error::config(format!("cannot open {}: {}; {}", self.stream, MIRRORED.0, MIRRORED.1)));
+        if are_mirrored(&*self.source.inspector, &*self.sink.inspector).await? {
+            return Err(Error::config(format!(
+                "cannot open {}: `src` and `dst` are replicas of one global table, so AWS would copy every write to \
+                 `dst` back into `src`; choose a table for `dst` that is not one of these replicas",
+                self.stream
+            )));
         }
         Ok(())
     }
 
-    /// Returns the data on both sides that driftless does not copy or compare; see [`Endpoint::unseen`].
+    /// Returns the data on both sides that driftless does not copy or compare.
     ///
     /// # Errors
     /// When a side does not answer.
     pub async fn unseen(&self, count: bool) -> Result<Vec<Unseen>> {
-        let mut all = self.source.unseen(count).await?;
-        all.extend(self.sink.unseen(count).await?);
+        let mut all = self.source.inspector.unseen(count).await?;
+        all.extend(self.sink.inspector.unseen(count).await?);
         Ok(all)
     }
 
@@ -289,8 +322,8 @@ impl Route {
     /// # Errors
     /// When the destination does not answer.
     pub async fn keep_lanes(&mut self) -> Result<()> {
-        if let (true, Some(sink)) = (self.keeps_lanes, &self.sink.sink)
-            && let Some(record) = sink.inspect(&self.stream).await?
+        if self.keeps_lanes
+            && let Some(record) = self.sink.sink.inspect(&self.stream).await?
         {
             self.scope.lanes = record.scope.lanes;
         }
@@ -298,58 +331,38 @@ impl Route {
     }
 }
 
-/// Returns the sink of a side.
-///
-/// # Errors
-/// Bug, if the side was not opened as a destination.
-pub(super) fn sink_of(side: &Endpoint) -> Result<&dyn Sink> {
-    side.sink.as_deref().ok_or_else(|| Error::bug("cannot use a destination: it is not open for writing"))
-}
-
 /// Returns the conversion of a pipeline that copies audit events between two backends.
 fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
-    let (source, sink) = (pipeline.src.backend(), pipeline.dst.backend());
-    if !pipeline.is_audit || source == sink {
+    let (source, sink) = (&*pipeline.src, &*pipeline.dst);
+    if !pipeline.is_audit || source.backend() == sink.backend() {
         return Ok(None);
     }
     let retention = pipeline.dst.audit_retention();
     Ok(Some(Arc::new(Conversion { source: events(source)?, sink: events(sink)?, retention })))
 }
 
-/// Wraps both sides in the stream's filter. The source then returns filtered rows. The destination returns only rows
-/// that the filter could have produced.
-fn filter(pipeline: &Pipeline, source: &mut Endpoint, sink: &mut Endpoint) -> Result<()> {
-    if source.layout != Layout::Teleport {
-        return Ok(());
+impl Config {
+    /// Opens the source of a pipeline, without its filters. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config if the settings of `src` are wrong.
+    pub fn open_source(&self, pipeline: &Pipeline) -> Result<SourceEndpoint> {
+        pipeline.src.open_source(&pipeline_options(self, pipeline, shared::leader(self, pipeline)))
     }
-    let edge = StreamFilter::new(&pipeline.name, &pipeline.rules, bodies(source.backend)?, bodies(sink.backend)?)?;
-    source.source = source.source.take().map(|source| edge.source(source));
-    for store in [&mut source.store, &mut source.followed] {
-        *store = store.take().map(|store| edge.source_store(store));
-    }
-    for store in [&mut sink.store, &mut sink.followed] {
-        *store = store.take().map(|store| edge.sink_store(store));
-    }
-    Ok(())
-}
 
-/// Opens one side of a pipeline. A source that several pipelines share is opened under one name for all of them; see
-/// [`shared::leader`].
-///
-/// # Errors
-/// Config if the side's keys in the configuration are wrong.
-pub fn open(config: &Config, pipeline: &Pipeline, side: Side) -> Result<Endpoint> {
-    let (settings, name) = match side {
-        Side::Source => (&pipeline.src, shared::leader(config, pipeline)),
-        Side::Sink => (&pipeline.dst, &pipeline.name[..]),
-    };
-    settings.open(&pipeline_options(config, pipeline, name), side)
+    /// Opens the destination of a pipeline. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config if the settings of `dst` are wrong.
+    pub fn open_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
+        pipeline.dst.open_sink(&pipeline_options(self, pipeline, &pipeline.name))
+    }
 }
 
 /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
-fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<Endpoint> {
+fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<SinkEndpoint> {
     let options = pipeline_options(config, pipeline, &pipeline.name);
-    pipeline.src.open(&PipelineOptions { source: &*pipeline.dst, sink: &*pipeline.src, ..options }, Side::Sink)
+    pipeline.src.open_sink(&PipelineOptions { source: &*pipeline.dst, sink: &*pipeline.src, ..options })
 }
 
 fn pipeline_options<'a>(config: &Config, pipeline: &'a Pipeline, name: &'a str) -> PipelineOptions<'a> {

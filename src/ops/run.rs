@@ -123,7 +123,7 @@ impl Pipelines {
 
     /// Returns the names of the source and the destination of each pipeline.
     pub fn sides(&self) -> Vec<[String; 2]> {
-        let sides = |route: &Route| [&route.source, &route.sink].map(|side| side.describe().to_owned());
+        let sides = |route: &Route| [route.source.place.clone(), route.sink.place.clone()];
         self.routes.iter().map(sides).chain(self.objects.iter().map(|(route, _)| route.sides())).collect()
     }
 
@@ -159,7 +159,7 @@ impl Pipelines {
             let (config, stop) = (Arc::clone(&config), stop.clone());
             let (stream, local) = (route.stream.as_str().into(), route.local.clone());
             let work = async move {
-                let ended = Box::pin(whenever_assigned(&config, index, route, takeover, status, stop)).await;
+                let ended = Box::pin(whenever_assigned(&config, route, takeover, status, stop)).await;
                 if let Err(error) = &ended {
                     local.save_end_reason(&error.to_string());
                 }
@@ -214,14 +214,13 @@ async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop:
 /// partition to this process.
 async fn whenever_assigned(
     config: &Config,
-    index: usize,
     mut route: Route,
     takeover: bool,
     status: Shared,
     stop: CancellationToken,
 ) -> Result<()> {
-    let Some(topic) = route.source.topic() else {
-        return run_pipeline(config, index, &mut route, takeover, status, stop).await;
+    let Some(topic) = route.source.topic.clone() else {
+        return run_pipeline(config, &mut route, takeover, status, stop).await;
     };
     // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
@@ -236,9 +235,7 @@ async fn whenever_assigned(
     while ended.is_ok() && member.wait().await {
         let halt = stop.child_token();
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
-        ended = member
-            .run(&halt, Box::pin(run_pipeline(config, index, &mut route, true, status.clone(), halt.clone())))
-            .await;
+        ended = member.run(&halt, Box::pin(run_pipeline(config, &mut route, true, status.clone(), halt.clone()))).await;
     }
     member.leave(ended.is_err()).await;
     ended
@@ -246,7 +243,6 @@ async fn whenever_assigned(
 
 async fn run_pipeline(
     config: &Config,
-    index: usize,
     route: &mut Route,
     takeover: bool,
     status: Shared,
@@ -267,14 +263,13 @@ async fn run_pipeline(
     let (requests, mut repairs) = mpsc::channel(1);
     let control = Server::bind(&route.local)?;
     let owner = ownership.owner().clone();
-    let demotion = Some(mark::demotion(route, &owner)?);
+    let demotion = Some(mark::demotion(route, &owner));
     if inspect(route).await.map_err(named)?.is_none() {
         route.local.forget_complete();
         route.local.save_differences(None);
     }
     let halt = stop.child_token();
-    let pipeline =
-        work::pipeline(route, config, &config.pipelines[index], owner, takeover, status.clone(), halt.clone())?;
+    let pipeline = work::pipeline(route, config, owner, takeover, status.clone(), halt.clone());
     let pipeline = Pipeline { demotion, ..pipeline };
     let over = CancellationToken::new();
     let source = Arc::clone(&pipeline.source);
@@ -290,7 +285,7 @@ async fn run_pipeline(
         // date. `promote` is waiting, and cleans up at the source itself.
         Ok(()) if halt.is_cancelled() && !stop.is_cancelled() => Err(Error::transient(PROMOTED)),
         result => {
-            route.source.leave(route.timing.limits.leave).await;
+            leave(route).await;
             result
         }
     };
@@ -299,11 +294,19 @@ async fn run_pipeline(
     result.map_err(named)
 }
 
+/// Cleans up at the source before the process stops, if the source answers at once.
+async fn leave(route: &Route) {
+    let Some(slot) = &route.source.slot else { return };
+    if let Ok(Err(error)) = tokio::time::timeout(route.timing.limits.leave, slot.leave()).await {
+        tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");
+    }
+}
+
 /// Runs `pipeline`. Every second, saves the time up to which the copy is complete; `promote` shows that time if the
 /// source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A pipeline that reads a topic
 /// reads this published lag, and adds it to its own lag.
 async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Future<Output = T>) -> T {
-    let (applied, filled) = (route.source.topic(), route.sink.topic());
+    let (applied, filled) = (&route.source.topic, &route.sink.topic);
     let note = async {
         loop {
             applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));

@@ -17,7 +17,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
-use crate::ops::route::{Route, sink_of};
+use crate::ops::route::Route;
 use crate::ops::view::{View, Views, positions, was_consistent};
 use crate::ops::{owner, promote, wall_clock};
 
@@ -62,7 +62,7 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
-    if let Some(topic) = route.source.topic() {
+    if let Some(topic) = &route.source.topic {
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
     }
     if let Some(record) = &seen.record
@@ -85,11 +85,8 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
 }
 
 pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
-    let source = route.source.source.as_ref();
-    let source =
-        source.ok_or_else(|| Error::bug("cannot ask the source for its newest position: no source is open"))?;
     let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
-    tokio::time::timeout(route.timing.limits.answer, source.head()).await.map_err(silent)?
+    tokio::time::timeout(route.timing.limits.answer, route.source.source.head()).await.map_err(silent)?
 }
 
 /// Returns whether a process runs the stream, on this machine or another.
@@ -137,7 +134,7 @@ impl Seen {
 
 /// Reads the destination's record of the stream, or returns `None` if there is none.
 pub(super) async fn inspect(route: &Route) -> Result<Option<StreamRecord>> {
-    sink_of(&route.sink)?.inspect(&route.stream).await
+    route.sink.sink.inspect(&route.stream).await
 }
 
 fn next_step(record: &StreamRecord, extent: &str) -> Plan {

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
+use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::Difference;
 use driftless_engine::diff::verify;
-use driftless_engine::flow::live_cluster::time;
 use driftless_engine::plan;
 use driftless_engine::status::Shared;
 use tokio::sync::{mpsc, oneshot};
@@ -16,11 +17,10 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Request};
 use crate::ops::outcome::Verified;
-use crate::ops::remote_head::RemoteHead;
 use crate::ops::route::Route;
 use crate::ops::run::REPAIR_STOPPED;
 use crate::ops::view::positions;
-use crate::ops::{copy, owner, status, work};
+use crate::ops::{copy, owner, remote_head, status, work};
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -45,10 +45,22 @@ pub async fn verify(
     let repaired = if repair { Box::pin(repair_copy(config, pipeline, takeover)).await? } else { 0 };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
     let route = Route::open(config, pipeline)?;
-    let mut sides = work::sides(&route, pipeline.lag_budget)?;
+
     let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
-    sides.source = Arc::new(RemoteHead { inner: sides.source, local: route.local.clone(), frontier });
-    sides.live = status::is_running(&route).await?;
+    let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
+    let sides = verify::Sides {
+        stream: route.stream.clone(),
+        mode: route.mode(),
+        is_key_value: route.is_cluster(),
+        head: Box::new(move || Box::pin(remote_head::head(Arc::clone(&source), local.clone(), frontier.clone()))),
+        source_store: Arc::clone(&route.source.store),
+        sink: Arc::clone(&route.sink.sink),
+        sink_store: Arc::clone(&route.sink.store),
+        converter: Arc::clone(&route.converter),
+        clock: Arc::new(RealClock::default()),
+        patience: pipeline.lag_budget,
+        live: status::is_running(&route).await?,
+    };
 
     let verdict = verify::verify(&sides, show).await?;
     let mut unseen = verdict.refused.clone();
@@ -99,12 +111,12 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline, takeover: bool) -> Re
     let owner = ownership.owner().clone();
     let shared = Shared::new(&pipeline.name);
     let record = status::inspect(&route).await?;
-    let mut work = work::pipeline(&route, config, pipeline, owner, takeover, shared.clone(), stop.clone())?;
+    let mut work = work::pipeline(&route, config, owner, takeover, shared.clone(), stop.clone());
     if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
         work.settings.starts_with_diff = true;
-        let copied = copy::once(work, &route, pipeline).await?;
+        let copied = copy::once(work, &route).await?;
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }
     let (asked, answer) = oneshot::channel();

@@ -18,33 +18,28 @@ use crate::ops::owner::{self, Ownership};
 use crate::ops::replaced::Replaced;
 use crate::ops::route::Route;
 use crate::ops::shared::memory_share;
-use crate::registry::bodies;
 
 /// Pause between two attempts to take a lock that another process holds.
 const LOCK_POLL: Duration = Duration::from_millis(500);
 
 /// Builds a pipeline that follows the source of an opened route.
-///
-/// # Errors
-/// Bug, if the route was opened without a source, a destination or a store.
 pub(super) fn pipeline(
     route: &Route,
     config: &Config,
-    configured: &Configured,
     owner: Owner,
     takeover: bool,
     status: Shared,
     stop: CancellationToken,
-) -> Result<Pipeline> {
-    let sides = sides(route, configured.lag_budget)?;
-    let missing = |what| Error::bug(format!("cannot open {}: no {what}", route.stream));
-    Ok(Pipeline {
+) -> Pipeline {
+    let configured = &route.pipeline;
+    Pipeline {
         settings: Settings {
             stream: route.stream.clone(),
             owner,
             scope: route.scope.clone(),
             memory: memory_share(config),
             parallel: configured.parallel,
+            mode: route.mode(),
             force: configured.force,
             prune: configured.prune,
             starts_with_diff: configured.snapshot == Snapshot::Diff,
@@ -52,50 +47,29 @@ pub(super) fn pipeline(
             takeover,
             timing: config.timing,
         },
-        source: sides.source,
-        source_store: route.source.followed.clone().ok_or_else(|| missing("store of the source"))?,
+        source: Arc::clone(&route.source.source),
+        source_store: Arc::clone(&route.source.followed),
         // A past state from a journal has no `whole_source`, and no identity.
-        source_identity: route.whole_source.is_some().then(|| route.source.ask_identity()),
-        sink: sides.sink,
-        sink_store: route.sink.followed.clone().ok_or_else(|| missing("store of the destination"))?,
-        converter: sides.converter,
-        guard: route.guard().map(Arc::new),
+        source_identity: route.whole_source.is_some().then(|| Arc::clone(&route.source.inspector)),
+        sink: Arc::clone(&route.sink.sink),
+        sink_store: Arc::clone(&route.sink.followed),
+        converter: Arc::clone(&route.converter),
+        guard: route.guard().map(|guard| Arc::new(guard) as _),
         demotion: None,
-        replaced: replaced(route, configured)?,
-        clock: sides.clock,
+        replaced: replaced(route),
+        clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
         status,
         stop,
-    })
+    }
 }
 
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
 /// pipeline with `snapshot: diff` and the Teleport layout saves them. For other pipelines, returns `None`.
-fn replaced(route: &Route, configured: &Configured) -> Result<Option<Arc<dyn Keep>>> {
-    if configured.snapshot != Snapshot::Diff || route.sink.layout != Layout::Teleport {
-        return Ok(None);
-    }
-    Ok(Some(Arc::new(Replaced::new(&route.local, bodies(route.sink.backend)?))))
-}
-
-/// Returns both sides of an opened route, for a comparison. `patience` is how long the copy may make no progress before
-/// the comparison assumes that no process runs the pipeline.
-///
-/// # Errors
-/// Bug, if the route was opened without a source, a destination or a store.
-pub(super) fn sides(route: &Route, patience: Duration) -> Result<Sides> {
-    let missing = |what| Error::bug(format!("cannot open {}: no {what}", route.stream));
-    Ok(Sides {
-        stream: route.stream.clone(),
-        source: route.source.source.clone().ok_or_else(|| missing("source"))?,
-        source_store: route.source.store.clone().ok_or_else(|| missing("store of the source"))?,
-        sink: route.sink.sink.clone().ok_or_else(|| missing("destination"))?,
-        sink_store: route.sink.store.clone().ok_or_else(|| missing("store of the destination"))?,
-        converter: Arc::clone(&route.converter),
-        clock: Arc::new(RealClock::default()),
-        patience,
-        live: false,
-    })
+fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
+    let [_, codec] = route.codecs.clone();
+    (route.pipeline.snapshot == Snapshot::Diff && route.is_cluster())
+        .then(|| Arc::new(Replaced::new(&route.local, codec)) as _)
 }
 
 /// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and

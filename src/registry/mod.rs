@@ -5,8 +5,8 @@ mod tests;
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Bodies, Converter, Events, Largest};
-use driftless_core::endpoint::Registration;
+use driftless_core::convert::{Bodies, Codec, Converter, Events, Largest};
+use driftless_core::endpoint::{Registration, Settings};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Backend, Layout};
 use driftless_teleport::items::Items;
@@ -29,18 +29,18 @@ pub(crate) const ALL: &[Registration] = &[
 pub(crate) const HAS_ALL_BACKENDS: bool =
     cfg!(all(feature = "sqlite", feature = "postgresql", feature = "etcd", feature = "dynamodb", feature = "kafka"));
 
-fn registration(backend: Backend) -> Result<&'static Registration> {
-    let found = ALL.iter().find(|registration| registration.backend == backend);
-    found.ok_or_else(|| Error::bug(format!("cannot use backend {backend}: it is not registered")))
-}
-
-/// Returns the converter from the backend `source` to the backend `sink`. `largest` is the size of the largest item
+/// Returns the converter from the backend `from` to the backend `to`. `largest` is the size of the largest item
 /// that the sink takes.
 ///
 /// # Errors
 /// Config if `layout` does not allow this pair of backends.
-pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Largest) -> Result<Arc<dyn Converter>> {
-    let (from, to) = (registration(source)?, registration(sink)?);
+pub fn converter(
+    from: &Registration,
+    to: &Registration,
+    layout: Layout,
+    largest: &Largest,
+) -> Result<Arc<dyn Converter>> {
+    let (source, sink) = (from.backend, to.backend);
     if layout == Layout::Teleport {
         let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
         return Ok(Arc::new(Items::new(source_codec, sink_codec, source == sink)));
@@ -52,19 +52,19 @@ pub fn converter(source: Backend, sink: Backend, layout: Layout, largest: &Large
     Ok(raw(largest))
 }
 
-/// Returns the functions that read and change Teleport's items in the bodies of `backend`.
+/// Returns the functions that read and change Teleport's items as `side` stores them.
 ///
 /// # Errors
-/// Bug if the backend is not registered.
-pub fn bodies(backend: Backend) -> Result<Arc<dyn Bodies>> {
-    Ok((registration(backend)?.codec)(&Largest::default())?)
+/// Those of the backend's [`Registration::codec`].
+pub fn codec(side: &dyn Settings) -> Result<Arc<dyn Codec>> {
+    (side.registration().codec)(&Largest::default())
 }
 
-/// Returns the functions that read and write Teleport's audit events in the rows of `backend`.
+/// Returns the functions that read and write Teleport's audit events in the rows of `side`.
 ///
 /// # Errors
 /// Bug if the backend holds no audit events.
-pub fn events(backend: Backend) -> Result<Arc<dyn Events>> {
-    let codec = registration(backend)?.events;
+pub fn events(side: &dyn Settings) -> Result<Arc<dyn Events>> {
+    let (backend, codec) = (side.backend(), side.registration().events);
     codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
 }

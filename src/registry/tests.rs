@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use driftless_core::convert::{Converter, Largest, LeftOut, Verdict};
+use driftless_core::endpoint::Registration;
 use driftless_core::model::{Backend, Item, Layout, Micros, Op, Row, Table};
 use driftless_dynamodb::{BACKEND as DYNAMODB, item as dynamodb};
 use driftless_etcd::{BACKEND as ETCD, body as etcd};
@@ -13,8 +14,6 @@ use driftless_postgres::rowcodec::{self, Value};
 use driftless_sqlite::BACKEND as SQLITE;
 use driftless_sqlite::body::{self, Body};
 use rusqlite::types::ValueRef;
-
-use super::{bodies, converter};
 
 const R: &str = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
 const NIL: &str = "00000000-0000-0000-0000-000000000000";
@@ -270,7 +269,7 @@ fn expired_row_becomes_a_delete() {
 #[test]
 fn rewriting_key_or_value_keeps_the_other_fields() {
     for backend in [SQLITE, POSTGRESQL, ETCD] {
-        let bodies = bodies(backend).unwrap();
+        let bodies = (registration(backend).codec)(&Largest::default()).unwrap();
         for expires in [None, Some(E)] {
             let old = stored(backend, "/old", &item(b"old", expires, R));
             assert_eq!(bodies.expires(old.row()).unwrap(), Some(expires.is_some()));
@@ -289,7 +288,7 @@ fn rewriting_key_or_value_keeps_the_other_fields() {
 
 #[test]
 fn rewriting_keeps_text_format_and_unchanged_columns() {
-    let bodies = bodies(POSTGRESQL).unwrap();
+    let bodies = (registration(POSTGRESQL).codec)(&Largest::default()).unwrap();
     let table = kvrow::shape("public").table();
     let body = |key: Value<'_>, value: Value<'_>| {
         let mut out = Vec::new();
@@ -389,7 +388,7 @@ fn dynamodb_expiry_is_rounded_up_to_whole_seconds() {
 #[test]
 fn new_value_keeps_other_dynamodb_attributes() {
     let source = stored(DYNAMODB, "/a", &item(b"old", Some(E), R));
-    let bodies = bodies(DYNAMODB).unwrap();
+    let bodies = (registration(DYNAMODB).codec)(&Largest::default()).unwrap();
     assert_eq!(bodies.value(source.row()).unwrap().unwrap(), &b"old"[..]);
     assert_eq!(bodies.expires(source.row()).unwrap(), Some(true));
     let mut out = Vec::new();
@@ -399,4 +398,17 @@ fn new_value_keeps_other_dynamodb_attributes() {
         !bodies.rewrite(source.row(), Some(b"/b"), None, &mut Vec::new()).unwrap(),
         "the body does not contain the key, so a new key changes nothing"
     );
+}
+
+fn registration(backend: Backend) -> &'static Registration {
+    super::ALL.iter().find(|one| one.backend == backend).unwrap()
+}
+
+fn converter(
+    from: Backend,
+    to: Backend,
+    layout: Layout,
+    largest: &Largest,
+) -> driftless_core::error::Result<Arc<dyn Converter>> {
+    super::converter(registration(from), registration(to), layout, largest)
 }

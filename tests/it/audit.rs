@@ -159,7 +159,7 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
         runtime.block_on(async {
             let (mut route, all) = (Route::open(&config, &config.pipelines[0]).unwrap(), Arc::clone(&announced));
             route.announce_to(Arc::new(move |sid| all.lock().unwrap().push(Value::from(sid))));
-            let source = route.source.source.unwrap();
+            let source = route.source.source;
             let (pin, pool) = (source.pin().await.unwrap(), Pool::new(4, 1 << 20));
             let mut upload = event(9);
             upload["event"] = "session.upload".into();

@@ -50,7 +50,8 @@ fn is_pure(path: &str) -> bool {
         "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",
         "engine" => ENGINE.contains(&file),
         "teleport" => {
-            !["audit/sink.rs", "audit/source.rs", "cluster.rs", "filter/wrappers.rs", "init/mod.rs"].contains(&file)
+            !["audit/sink.rs", "audit/source.rs", "cluster.rs", "filter/transforms.rs", "guard.rs", "init/mod.rs"]
+                .contains(&file)
         }
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
         "objects" => file == "layout.rs",

@@ -68,17 +68,6 @@ impl Largest {
 /// The prefix of the keys under which a cluster's auth servers write their heartbeats.
 pub const AUTH_SERVERS: &[u8] = b"/authservers/";
 
-/// The heartbeat that a running Teleport server writes into its backend every few minutes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Heartbeat {
-    /// The server's id.
-    pub server: String,
-    /// The host on which the server runs; may be empty.
-    pub host: String,
-    /// When the heartbeat expires. Each heartbeat expires later than the previous one of the same server.
-    pub until: Micros,
-}
-
 /// Converts between the encodings of a source backend and a sink backend.
 pub trait Converter: Send + Sync {
     /// Appends the body of the put `row` to `out`, in the sink's encoding. Never called for patches, deletes and
@@ -99,26 +88,26 @@ pub trait Converter: Send + Sync {
 
     /// Returns the reason why the sink cannot hold a source row, or `None` if it can. Such a row is left out and
     /// counted.
-    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>>;
+    fn left_out(&self, _row: Row<'_>) -> Result<Option<LeftOut>> {
+        Ok(None)
+    }
 
     /// Returns whether a row has an expiry, even one that has passed.
-    fn expires(&self, row: Row<'_>, from_sink: bool) -> Result<bool>;
+    fn expires(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
+        self.expired(row, from_sink, FAR)
+    }
 
     /// Returns the key under which a store records the identity of its cluster, or `None` if the layout has no such
     /// key.
-    fn identity_key(&self) -> Option<&'static [u8]>;
+    fn identity_key(&self) -> Option<&'static [u8]> {
+        None
+    }
 
     /// Returns the identity of the cluster from a row under [`Converter::identity_key`], or `None` if the row does not
     /// contain it.
-    fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>>;
-
-    /// Returns the prefix of the keys under which running servers write their heartbeats, or `None` if the layout has
-    /// no heartbeats.
-    fn heartbeats(&self) -> Option<&'static [u8]>;
-
-    /// Returns the heartbeat in a row under the prefix of [`Converter::heartbeats`], or `None` if the row is not a
-    /// heartbeat.
-    fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>>;
+    fn identity(&self, _row: Row<'_>, _from_sink: bool) -> Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// Reads and changes Teleport items inside row bodies. Each backend implements it for its own encoding.

@@ -5,7 +5,7 @@
 //! | modules | what |
 //! |---|---|
 //! | [`model`], [`error`], [`timing`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
-//! | [`source`], [`sink`], [`store`], [`convert`], [`pool`] | the contracts between the engine and a backend |
+//! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`guard`], [`pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
 //! | [`ledger`] | who owns a pipeline and which commit comes next: the rules of all sinks |
 //! | [`conditional`], [`tail`], [`pages`], [`backoff`], [`tls`] | parts that several crates would otherwise repeat |
@@ -17,6 +17,7 @@ pub mod convert;
 pub mod endpoint;
 pub mod error;
 pub mod failpoint;
+pub mod guard;
 pub mod ledger;
 pub mod model;
 pub mod pages;
@@ -28,5 +29,5 @@ pub mod tail;
 pub mod telemetry;
 pub mod timing;
 pub mod tls;
-mod without;
+pub mod transform;
 pub mod yaml;

@@ -34,7 +34,7 @@ pub trait Sink: Send + Sync {
     /// Gives the sink a store in which it can look up the source's current rows, for example to decide which of two
     /// conflicting rows is outdated. Called before lanes are claimed. Not called if the source is a past state from a
     /// journal, because such a source has no current rows.
-    fn attach_source(&self, source: &Arc<dyn Store>);
+    fn attach_source(&self, _source: &Arc<dyn Store>) {}
 
     /// Reads the sink's record of a stream, or `None` if there is none. Claims nothing and creates nothing.
     fn inspect<'a>(&'a self, stream: &'a StreamId) -> Fut<'a, Option<StreamRecord>>;
@@ -54,28 +54,38 @@ pub trait Sink: Send + Sync {
     ///
     /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore heartbeats if the
     /// owner's open transaction blocks every claim.
-    fn heartbeat<'a>(&'a self, stream: &'a StreamId, lane: u16, epoch: u64) -> Fut<'a, ()>;
+    fn heartbeat<'a>(&'a self, _stream: &'a StreamId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Creates the tables that must exist before the first change, as the source describes them. Idempotent. `load` is
     /// true if the first copy comes next. The sink may then postpone keys and indexes until [`Sink::settle`], if they
     /// are faster to build after the copy.
-    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()>;
+    fn prepare<'a>(&'a self, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Looks for problems that would later make [`Sink::claim`], [`Sink::prepare`] or a write fail. Called before the
     /// copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
-    fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>>;
+    fn preflight<'a>(&'a self, _claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
 
     /// Returns the names of the tables in which copied data is missing. That happens if an operator has dropped a
     /// table, or has added a column that lacks the source's values. Changes nothing.
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
     /// [`crate::model::StreamMark::Replaced`] instead.
-    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>>;
+    fn lost<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
 
     /// Builds the keys, indexes and constraints that [`Sink::prepare`] left for later. Idempotent. Called twice: after
     /// the first copy but before the first change of the tail, and again when the sink is consistent. Rows that were
     /// copied at different times may violate a unique index. The sink then builds that index in the second call.
-    fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()>;
+    fn settle<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Removes the sink's record of a stream that has ended for good. The data stays. Harmless if the stream is
     /// unknown. With the last record, the sink also removes driftless' own tables, unless that could harm another

@@ -7,17 +7,11 @@
 use std::pin::Pin;
 
 use crate::error::Result;
-use crate::model::{Batch, Checkpoint, Promotion};
+use crate::model::{Batch, Checkpoint};
 use crate::pool::Pool;
 
 /// A boxed future that returns a [`Result`]. It costs one allocation per batch, and none per change.
 pub type Fut<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
-
-/// A function that asks a source for the unique identity of its store. It returns `None` if the source cannot tell.
-pub type AskIdentity = Box<dyn Fn() -> Fut<'static, Option<String>> + Send + Sync>;
-
-/// A function that reads the mark that `promote` left in a store. It returns `None` if the store has no such mark.
-pub type AskPromotion = Box<dyn Fn() -> Fut<'static, Option<Promotion>> + Send + Sync>;
 
 /// Controls a source: reads its head, makes it keep its history, and opens its stream of changes.
 pub trait Source: Send + Sync {
@@ -38,16 +32,22 @@ pub trait Source: Send + Sync {
 
     /// Pins the source again, for a stream that was pinned before. Works like [`Source::pin`], but leaves out new
     /// tables that the source cannot stream until an operator acts. [`Source::problem`] reports these tables.
-    fn repin(&self) -> Fut<'_, Checkpoint>;
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        self.pin()
+    }
 
     /// Returns the start of the history that the source still keeps for this pipeline, or `None` if the source cannot
     /// tell. A tail can start at this checkpoint, and every sink of the pipeline has reached it.
-    fn kept(&self) -> Fut<'_, Option<Checkpoint>>;
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        Box::pin(async { Ok(None) })
+    }
 
     /// If the source has a journal, makes the journal keep every change after the pin `from`. The engine calls this
     /// before the copy starts or resumes. So the tail can start at `from` after a long copy, even if the source has
     /// discarded its own history in the meantime.
-    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()>;
+    fn keep<'a>(&'a self, _from: &'a Checkpoint) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Opens the stream of changes after `from`. First *proves* that the stream can start there. The source must still
     /// have the history after `from`, and must not have been told to forget it. `from` must have the same lineage as
@@ -61,11 +61,15 @@ pub trait Source: Send + Sync {
     /// Returns a problem of the source that an operator must solve, in one sentence, or `None` if there is no problem.
     /// While there is one, the pipeline continues but reports that it is not ready. Called once a second, so it must
     /// not ask a server.
-    fn problem(&self) -> Option<String>;
+    fn problem(&self) -> Option<String> {
+        None
+    }
 
     /// Returns whether the history that the source keeps for this stream has reached half of its size limit. Called
     /// once a second, so it must not ask a server.
-    fn is_near_limit(&self) -> bool;
+    fn is_near_limit(&self) -> bool {
+        false
+    }
 }
 
 /// The open stream of a source's changes. It has one owner and is not shared.

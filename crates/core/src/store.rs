@@ -59,7 +59,9 @@ pub trait Store: Send + Sync {
     /// Checks that every configured table can be copied. Called before the first copy of a stream. If some tables
     /// cannot be copied, fails with [`crate::error::Fault::Config`] and names them all. After the first copy, the store
     /// leaves such tables out instead of failing.
-    fn begin(&self) -> Fut<'_, ()>;
+    fn begin(&self) -> Fut<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Returns the tables of the store that are within the stream's scope. A key-value layout has one table, without a
     /// name. A destination that does not exist yet has none. A source that does not exist is an error.
@@ -67,7 +69,9 @@ pub trait Store: Send + Sync {
 
     /// Returns the current [`Stamp`] of `table`, which must come from [`Store::tables`]. Returns `None` if the store
     /// has no stamp for this table.
-    fn stamp(&self, table: &Table) -> Option<Stamp>;
+    fn stamp(&self, _table: &Table) -> Option<Stamp> {
+        None
+    }
 
     /// Divides the store into about `count` ranges of similar size, at least one per table. Together they cover every
     /// possible key exactly once, including keys that do not exist yet.
@@ -95,11 +99,15 @@ pub trait Store: Send + Sync {
     /// Waits until `scan` and `get` see every change that is in the source's log now, even if the tail has not returned
     /// that change yet. In PostgreSQL a commit is in the log before other sessions see it. So this waits for the
     /// transactions that are in the log but not yet visible.
-    fn visible(&self) -> Fut<'_, ()>;
+    fn visible(&self) -> Fut<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Returns a view of the same store as it was at one moment. The view lasts as long as the returned store lives.
     /// Returns `None` if the backend has no such view.
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>>;
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+        Box::pin(async { Ok(None) })
+    }
 }
 
 #[cfg(test)]

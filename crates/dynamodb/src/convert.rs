@@ -88,8 +88,6 @@ pub(crate) struct Raw {
 }
 
 impl Converter for Raw {
-    driftless_core::without!(left_out, identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(if self.expired(row, false, now)? { Verdict::Delete } else { Verdict::AsIs })
     }

@@ -2,63 +2,70 @@
 
 use std::sync::Arc;
 
+use driftless_core::convert::Largest;
 use driftless_core::endpoint::facts::Facts;
-use driftless_core::endpoint::{Endpoint, Extension, PipelineOptions, Replicas, Side};
-use driftless_core::error::Result;
+use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
 use driftless_core::model::{Finding, Layout, Table};
-use driftless_core::sink::Sink;
 use driftless_core::source::{Fut, Source};
-use driftless_core::store::Store;
-use serde_json::Value;
 
-use crate::{
-    Access, BACKEND, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units,
-};
+use crate::{Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units};
 
-pub(crate) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Endpoint {
-    let (role, readers) = match side {
-        Side::Source => (Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX)),
-        Side::Sink => (Role::Sink, 1),
-    };
-    let (stream, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
-    let access = Access::new(&Options { stream, role, readers, manage_stream, ..settings.clone() });
-    let (source, sink) = match side {
-        Side::Source => (Some(Arc::new(DynamoSource::new(&access)) as Arc<dyn Source>), None),
-        Side::Sink => (None, Some(Arc::new(DynamoSink::new(&access)) as Arc<dyn Sink>)),
-    };
-    let store: Option<Arc<dyn Store>> = Some(Arc::new(DynamoStore::new(&access)));
-    let region = settings.region.as_deref().map(|region| format!(" in {region}")).unwrap_or_default();
-    Endpoint {
-        backend: BACKEND,
-        layout: settings.layout,
-        source,
-        sink,
-        followed: store.clone(),
-        store,
-        place: format!("dynamodb {}{region}", settings.table),
-        extension: Arc::new(TableExtension { access }),
+pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
+    let access = access(settings, pipeline, Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX));
+    let (source, store) = (Arc::new(DynamoSource::new(&access)), Arc::new(DynamoStore::new(&access)));
+    SourceEndpoint {
+        policy: Some(iam::policy(&options_in_region(&access))),
+        inspector: Arc::new(TableInspector { access }),
+        ..SourceEndpoint::new(place(settings), source, store)
     }
 }
 
-/// Implements [`Extension`] for one table.
-struct TableExtension {
+pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
+    let access = access(settings, pipeline, Role::Sink, 1);
+    let (sink, store) = (Arc::new(DynamoSink::new(&access)), Arc::new(DynamoStore::new(&access)));
+    let capacity = Capacity {
+        limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
+        largest: Largest::default(),
+        write_units: Some(|key, body| Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))),
+    };
+    let options = options_in_region(&access);
+    SinkEndpoint {
+        part: settings.table.clone(),
+        policy: Some(iam::policy(&options)),
+        server_policy: Some(iam::server_policy(&options)),
+        capacity: Some(capacity),
+        inspector: Arc::new(TableInspector { access }),
+        ..SinkEndpoint::new(place(settings), sink, store)
+    }
+}
+
+fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
+    let (stream, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
+    Access::new(&Options { stream, role, readers, manage_stream, ..settings.clone() })
+}
+
+fn place(settings: &Options) -> String {
+    let region = settings.region.as_deref().map(|region| format!(" in {region}")).unwrap_or_default();
+    format!("dynamodb {}{region}", settings.table)
+}
+
+/// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
+/// environment is filled in.
+fn options_in_region(access: &Access) -> Options {
+    let mut options = access.options().clone();
+    if options.region.is_none() && options.profile.is_none() {
+        let named = |name: &str| std::env::var(name).ok().filter(|region| !region.is_empty());
+        options.region = named("AWS_REGION").or_else(|| named("AWS_DEFAULT_REGION"));
+    }
+    options
+}
+
+/// Implements [`Inspect`] for one table.
+struct TableInspector {
     access: Access,
 }
 
-impl TableExtension {
-    /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
-    /// environment is filled in.
-    fn options_in_region(&self) -> Options {
-        let mut options = self.access.options().clone();
-        if options.region.is_none() && options.profile.is_none() {
-            let named = |name: &str| std::env::var(name).ok().filter(|region| !region.is_empty());
-            options.region = named("AWS_REGION").or_else(|| named("AWS_DEFAULT_REGION"));
-        }
-        options
-    }
-}
-
-impl Extension for TableExtension {
+impl Inspect for TableInspector {
     /// Returns the unique id that DynamoDB gave the table.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
@@ -90,25 +97,5 @@ impl Extension for TableExtension {
             }
             Ok(facts)
         })
-    }
-
-    fn part(&self) -> &str {
-        &self.access.options().table
-    }
-
-    fn limit(&self) -> Option<&'static str> {
-        Some("DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8")
-    }
-
-    fn write_units(&self, key: &[u8], body: &[u8]) -> Result<Option<u64>> {
-        Ok(Some(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64))))
-    }
-
-    fn policy(&self) -> Option<Value> {
-        Some(iam::policy(&self.options_in_region()))
-    }
-
-    fn server_policy(&self) -> Option<Value> {
-        Some(iam::server_policy(&self.options_in_region()))
     }
 }

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::columns::Columns;
-use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Backend, Layout, is_loopback};
+use driftless_core::model::{Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
@@ -77,8 +79,8 @@ pub(crate) fn read(keys: Section<'_>, _: Side) -> Result<Arc<dyn Settings>> {
 const BETWEEN_TABLES: u16 = 4;
 
 impl Settings for Options {
-    fn backend(&self) -> Backend {
-        BACKEND
+    fn registration(&self) -> &'static Registration {
+        &crate::REGISTRATION
     }
 
     fn layout(&self) -> Layout {
@@ -138,8 +140,12 @@ impl Settings for Options {
         [("chartMode", "aws".to_owned()), ("aws.backendTable", self.table.clone())].into_iter().chain(region).collect()
     }
 
-    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
-        Ok(endpoint::open(self, pipeline, side))
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        Ok(endpoint::source(self, pipeline))
+    }
+
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        Ok(endpoint::sink(self, pipeline))
     }
 }
 

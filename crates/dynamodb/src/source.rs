@@ -34,8 +34,6 @@ impl DynamoSource {
 }
 
 impl Source for DynamoSource {
-    driftless_core::without!(kept, keep, is_near_limit);
-
     /// DynamoDB does not report where an open shard ends. So this method waits until the running tail has caught up,
     /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the stream.
     fn head(&self) -> Fut<'_, Checkpoint> {

@@ -208,8 +208,6 @@ fn is_full(batch: &Batch, fill_bytes: usize) -> bool {
 }
 
 impl Store for DynamoStore {
-    driftless_core::without!(stamp, visible, frozen);
-
     fn begin(&self) -> Fut<'_, ()> {
         Box::pin(async {
             let options = self.reader.access.options();

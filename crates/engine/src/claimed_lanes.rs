@@ -20,14 +20,14 @@ use futures_util::stream::FuturesUnordered;
 use crate::flow::dispatcher::Dispatcher;
 use crate::flow::ended_partitions::EndedPartitions;
 use crate::flow::frontier::Frontier;
-use crate::flow::live_cluster::Watch;
+use crate::flow::guard_watch::Watch;
 use crate::lane::Lane;
 use crate::lane::heartbeat::Heartbeat;
 use crate::lane::inbox::{Inbox, inbox};
 use crate::lane::patches::{Patches, Staged};
 use crate::lane::progress::Progress;
 use crate::lane::runner::{Runner, Signals};
-use crate::pipeline::Pipeline;
+use crate::pipeline::{Mode, Pipeline};
 use crate::status::State;
 use crate::{preflight, report};
 
@@ -91,7 +91,9 @@ impl<'a> ClaimedLanes<'a> {
         pipeline: &'a Pipeline,
         record: Option<StreamRecord>,
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
+        let is_overlay = pipeline.settings.mode == Mode::Overlay;
         let foreign = match &record {
+            _ if is_overlay => false,
             Some(record) => record.foreign,
             None => {
                 let holds_data = pipeline.unless_stopped(Box::pin(preflight::holds_data(pipeline)));
@@ -108,12 +110,12 @@ impl<'a> ClaimedLanes<'a> {
             let (stream, owner, scope) = (settings.stream.clone(), settings.owner.clone(), scope.clone());
             let lanes = record.as_ref().filter(|r| r.owner != settings.owner && !settings.takeover).map(|r| &r.lanes);
             let seen_commit = lanes.and_then(|lanes| lanes.get(usize::from(lane))).map(|lane| lane.number);
-            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign };
+            let claim = Claim { stream, lane, owner, scope, seen_epoch, seen_commit, foreign: foreign || is_overlay };
             claimed.push(waiting("the destination to record the new owner", pipeline.sink.claim(&claim)).await?);
         }
         if let Some(guard) = &pipeline.guard {
             // Check again: `promote` may have marked the destination just before the claim.
-            guard.refuse_promoted().await?;
+            guard.after_claim().await?;
         }
         let mut checkpoints: Vec<_> = claimed.iter().map(|(record, _)| record.checkpoint.clone()).collect();
         let ended = EndedPartitions::recover(&mut checkpoints);

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use driftless_core::convert::Converter;
+use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
+use driftless_core::guard::Guard;
 use driftless_core::model::{Batch, Owner, Scope, StreamId, StreamRecord};
 use driftless_core::sink::Sink;
-use driftless_core::source::{AskIdentity, Fut, Source};
-use driftless_core::store::Store;
+use driftless_core::source::{Fut, Source};
+use driftless_core::store::{Range, Store};
 use driftless_core::timing::Timing;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::diff::tally::Tally;
-use crate::flow::live_cluster::Guard;
 use crate::lane::host::Host;
 use crate::lane::runner::unless_stopped;
 use crate::plan;
@@ -23,6 +24,26 @@ use crate::status::Shared;
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through
 /// this channel.
 pub type RepairRequest = oneshot::Sender<Result<Tally>>;
+
+/// What a pipeline makes of the rows that are already in the sink.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// The sink becomes equal to the source.
+    Mirror,
+    /// The sink gets all rows of the source. Rows that only the sink has are neither removed nor counted: in a log, they
+    /// may be all that is left of an event.
+    Append,
+    /// The source's changes are written over whatever the sink holds, which is neither refused nor compared. For a
+    /// source that has no current rows, such as a range of a journal.
+    Overlay,
+}
+
+impl Mode {
+    /// Returns about `count` ranges of `sink` in which to look for rows that the source lacks.
+    pub(crate) async fn swept_ranges(self, sink: &dyn Store, count: usize) -> Result<Vec<Range>> {
+        if self == Self::Mirror { sink.ranges(count).await } else { Ok(Vec::new()) }
+    }
+}
 
 /// Settings of a pipeline.
 #[derive(Clone, Debug)]
@@ -37,6 +58,8 @@ pub struct Settings {
     pub memory: usize,
     /// How many ranges to read in parallel during the first copy.
     pub parallel: usize,
+    /// What becomes of the rows that are already in the sink.
+    pub mode: Mode,
     /// Whether to continue although the destination holds data that this stream did not write.
     pub force: bool,
     /// With `force`: whether to remove rows that only the destination has.
@@ -82,7 +105,7 @@ pub struct Pipeline {
     /// Current rows of the source.
     pub source_store: Arc<dyn Store>,
     /// Asks the source for its identity. `None` if the source is a past state from a journal, which has no identity.
-    pub source_identity: Option<AskIdentity>,
+    pub source_identity: Option<Arc<dyn Inspect>>,
     /// Destination of the changes.
     pub sink: Arc<dyn Sink>,
     /// Current rows of the sink.
@@ -91,10 +114,10 @@ pub struct Pipeline {
     pub converter: Arc<dyn Converter>,
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
     /// if the user allows such writes.
-    pub guard: Option<Arc<Guard>>,
+    pub guard: Option<Arc<dyn Guard>>,
     /// Ends an earlier promotion of the destination. `None` leaves it in force.
     pub demotion: Option<Arc<dyn Demote>>,
-    /// Saves the rows that a comparison overwrites or removes. Set only for a Teleport cluster with `snapshot: diff`.
+    /// Saves the rows that a comparison overwrites or removes. `None` discards them.
     pub replaced: Option<Arc<dyn Keep>>,
     /// The clock.
     pub clock: Arc<dyn Clock>,

@@ -160,7 +160,7 @@ impl Pipeline {
             self.refuse_if_superseded(record.as_ref())?;
             if standby.may_claim(record.as_ref(), &settings.owner, settings.takeover, self.clock.now()) {
                 if let Some(guard) = &self.guard {
-                    guard.admit(record.as_ref()).await?;
+                    guard.before_claim(record.as_ref()).await?;
                 }
                 return Ok(record);
             }

@@ -87,8 +87,6 @@ impl Bodies for Etcd {
 pub(crate) struct Raw(pub(crate) Largest);
 
 impl Converter for Raw {
-    driftless_core::without!(expires, identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         if Body::decode(row.body)?.expired(now) {
             return Ok(Verdict::Delete);

@@ -27,8 +27,6 @@ impl EtcdSource {
 }
 
 impl Source for EtcdSource {
-    driftless_core::without!(repin, kept, keep, is_near_limit);
-
     /// Returns the source's newest position. A lease renewal counts as a change, but only the tail's polling finds it.
     /// So this function first waits until the tail has polled its pending leases.
     fn head(&self) -> Fut<'_, Checkpoint> {

@@ -81,8 +81,6 @@ impl EtcdStore {
 }
 
 impl Store for EtcdStore {
-    driftless_core::without!(stamp, visible);
-
     fn begin(&self) -> Fut<'_, ()> {
         Box::pin(async {
             let options = self.reader.cluster.options();

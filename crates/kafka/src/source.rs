@@ -40,8 +40,6 @@ pub(crate) struct KafkaSource {
 }
 
 impl Source for KafkaSource {
-    driftless_core::without!(repin, kept, keep, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
         client::blocking(move || {

@@ -82,9 +82,6 @@ fn altered(table: &Table) -> Error {
 }
 
 impl Store for KafkaStore {
-    // Each read first catches up with the topic.
-    driftless_core::without!(visible, frozen);
-
     fn begin(&self) -> Fut<'_, ()> {
         let role = self.role.clone();
         self.topic.run(move |_| role.refuse_incomplete())
@@ -189,8 +186,6 @@ impl Heartbeats {
 }
 
 impl Store for Heartbeats {
-    driftless_core::without!(begin, stamp, visible, frozen);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }

@@ -91,8 +91,6 @@ pub(crate) struct Raw {
 }
 
 impl Converter for Raw {
-    driftless_core::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::AsIs)
     }

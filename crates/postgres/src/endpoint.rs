@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::facts::Facts;
-use driftless_core::endpoint::{Endpoint, Extension, PipelineOptions, Side, settings_of};
+use driftless_core::endpoint::{
+    Database, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint, settings_of,
+};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Finding, Layout, Level, Table, Unseen};
 use driftless_core::sink::Sink;
@@ -17,7 +19,7 @@ use crate::conn::translate;
 use crate::shape::Shape;
 use crate::sink::ledger;
 use crate::store::PgStore;
-use crate::{self as postgres, BACKEND, Options, PgSink, PostgresSource, Session, admin, audit};
+use crate::{self as postgres, Options, PgSink, PostgresSource, Session, admin, audit};
 
 fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     // Only `src` has the key `tables`. The sink creates and compares the same tables.
@@ -37,7 +39,30 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     }
 }
 
-pub(crate) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    let (place, server) = open(settings, pipeline, Side::Source)?;
+    let (source, [store, followed]) = (Arc::new(PostgresSource::new(&server.options)?), server.stores()?);
+    Ok(SourceEndpoint {
+        followed,
+        inspector: Arc::<Server>::clone(&server),
+        slot: Some(server),
+        ..SourceEndpoint::new(place, source, store)
+    })
+}
+
+pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    let (place, server) = open(settings, pipeline, Side::Sink)?;
+    let (sink, [store, followed]) = (Arc::new(PgSink::new(&server.options)?), server.stores()?);
+    Ok(SinkEndpoint {
+        followed,
+        inspector: Arc::<Server>::clone(&server),
+        database: Some(server),
+        ..SinkEndpoint::new(place, sink, store)
+    })
+}
+
+/// Returns the side's name in messages, and its server.
+fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Side) -> Result<(String, Arc<Server>)> {
     let (options, endpoint) = (options(settings, pipeline), parse_endpoint(settings, pipeline, side)?);
     let place = describe(endpoint.info());
     if side == Side::Sink && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings)) {
@@ -48,16 +73,7 @@ pub(crate) fn open(settings: &Options, pipeline: &PipelineOptions<'_>, side: Sid
     let raw_source =
         settings_of::<Options>(pipeline.source).filter(|_| side == Side::Sink && options.layout == Layout::Raw);
     let raw_source = raw_source.map(|source| parse_endpoint(source, pipeline, Side::Source)).transpose()?;
-    let (source, sink) = match side {
-        Side::Source => (Some(Arc::new(PostgresSource::new(&options)?) as Arc<dyn Source>), None),
-        Side::Sink => (None, Some(Arc::new(PgSink::new(&options)?) as Arc<dyn Sink>)),
-    };
-    let store = || store(&endpoint, raw_source.as_ref(), &options, side);
-    let followed: Option<Arc<dyn Store>> = Some(Arc::new(store()?.following(&options.publication())));
-    let store: Option<Arc<dyn Store>> = Some(Arc::new(store()?));
-    let (backend, layout) = (BACKEND, options.layout);
-    let extension = Arc::new(Server { endpoint, options, side, raw_source });
-    Ok(Endpoint { backend, layout, source, sink, store, followed, place, extension })
+    Ok((place, Arc::new(Server { endpoint, options, side, raw_source })))
 }
 
 /// Returns a store that reads the current rows of one side. For a destination in the raw layout, the store also
@@ -77,7 +93,7 @@ fn store(
     })
 }
 
-/// Implements the backend-specific operations ([`Extension`]) for one PostgreSQL database.
+/// Implements the capabilities of one PostgreSQL database.
 struct Server {
     endpoint: postgres::Endpoint,
     options: Options,
@@ -86,35 +102,9 @@ struct Server {
     raw_source: Option<postgres::Endpoint>,
 }
 
-impl Extension for Server {
+impl Inspect for Server {
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(self.read_identity())
-    }
-
-    fn has_database(&self, make: bool) -> Fut<'_, bool> {
-        Box::pin(async move {
-            let layout = self.options.database_layout();
-            match (self.side, make) {
-                (Side::Source, _) => Ok(true),
-                (Side::Sink, true) => admin::database::create_if_missing(&self.endpoint, layout).await.map(|()| true),
-                (Side::Sink, false) => Ok(admin::database::missing(&self.endpoint, layout).await?.is_none()),
-            }
-        })
-    }
-
-    fn has_slot(&self) -> bool {
-        self.side == Side::Source
-    }
-
-    fn can_find_inbound_stream(&self) -> bool {
-        true
-    }
-
-    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
-        Box::pin(async move {
-            let client = self.endpoint.borrow().await?;
-            ledger::feeder(&client, place).await.inspect(|_| client.give_back())
-        })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
@@ -158,12 +148,14 @@ impl Extension for Server {
             Ok(Facts { clock_ahead, encoding: Some(encoding), objects, expiry: None })
         })
     }
+}
 
-    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Option<Arc<dyn Store>>> {
-        if self.side == Side::Source || self.options.layout == Layout::Teleport {
-            return Ok(None);
-        }
-        Ok(Some(Arc::new(PgStore::copy_of(&self.endpoint, tables)?)))
+impl Slot for Server {
+    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+        Box::pin(async move {
+            let client = self.endpoint.borrow().await?;
+            ledger::feeder(&client, place).await.inspect(|_| client.give_back())
+        })
     }
 
     fn leave(&self) -> Fut<'_, ()> {
@@ -174,12 +166,34 @@ impl Extension for Server {
         })
     }
 
-    fn drop_slot(&self) -> Fut<'_, Vec<Finding>> {
+    fn remove(&self) -> Fut<'_, Vec<Finding>> {
         Box::pin(self.drop_slot_and_publication())
     }
 }
 
+impl Database for Server {
+    fn exists(&self) -> Fut<'_, bool> {
+        Box::pin(async {
+            Ok(admin::database::missing(&self.endpoint, self.options.database_layout()).await?.is_none())
+        })
+    }
+
+    fn create(&self) -> Fut<'_, ()> {
+        Box::pin(admin::database::create_if_missing(&self.endpoint, self.options.database_layout()))
+    }
+
+    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>> {
+        Ok(Arc::new(PgStore::copy_of(&self.endpoint, tables)?))
+    }
+}
+
 impl Server {
+    /// Returns a store of all selected tables, and one of the published tables.
+    fn stores(&self) -> Result<[Arc<dyn Store>; 2]> {
+        let store = || store(&self.endpoint, self.raw_source.as_ref(), &self.options, self.side);
+        Ok([Arc::new(store()?), Arc::new(store()?.following(&self.options.publication()))])
+    }
+
     /// Returns the database's identity: the server's system identifier and the database's object id. `None` if the role
     /// may not read them.
     async fn read_identity(&self) -> Result<Option<String>> {

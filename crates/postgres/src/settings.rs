@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use driftless_core::convert::columns::Columns;
-use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Backend, Layout};
+use driftless_core::model::Layout;
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
 use crate::columns::PgColumns;
 use crate::conn::text;
-use crate::{AuthMode, BACKEND, Options, audit, endpoint};
+use crate::{AuthMode, Options, audit, endpoint};
 
 /// The values of `auth_mode`.
 const AUTH_MODES: [(&str, AuthMode); 3] =
@@ -44,8 +46,8 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
 }
 
 impl Settings for Options {
-    fn backend(&self) -> Backend {
-        BACKEND
+    fn registration(&self) -> &'static Registration {
+        &crate::REGISTRATION
     }
 
     fn layout(&self) -> Layout {
@@ -89,8 +91,12 @@ impl Settings for Options {
         texts.chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into()))).collect()
     }
 
-    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, pipeline, side)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        endpoint::source(self, pipeline)
+    }
+
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        endpoint::sink(self, pipeline)
     }
 }
 

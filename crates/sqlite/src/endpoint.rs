@@ -3,35 +3,31 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Endpoint, Extension, Side};
+use driftless_core::endpoint::{Inspect, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Layout};
-use driftless_core::sink::Sink;
+use driftless_core::model::Finding;
 use driftless_core::source::{Fut, Source};
-use driftless_core::store::Store;
 
 use crate::open::locate;
-use crate::{BACKEND, Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
+use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
 
-pub(crate) fn open(options: &Options, side: Side) -> Result<Endpoint> {
-    let role = if side == Side::Source { Role::Source } else { Role::Sink };
-    let store: Option<Arc<dyn Store>> = Some(Arc::new(SqliteStore::open(options, role)?));
-    let (source, sink) = match side {
-        Side::Source => (Some(Arc::new(SqliteSource::open(options)?) as Arc<dyn Source>), None),
-        Side::Sink => (None, Some(Arc::new(SqliteSink::open(options)?) as Arc<dyn Sink>)),
-    };
-    let place = format!("sqlite {}", options.file().display());
-    let extension = Arc::new(SqliteSide { options: options.clone(), role });
-    Ok(Endpoint {
-        backend: BACKEND,
-        layout: Layout::Teleport,
-        source,
-        sink,
-        followed: store.clone(),
-        store,
-        place,
-        extension,
+pub(crate) fn source(options: &Options) -> Result<SourceEndpoint> {
+    let store = Arc::new(SqliteStore::open(options, Role::Source)?);
+    let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Source });
+    Ok(SourceEndpoint {
+        inspector,
+        ..SourceEndpoint::new(place(options), Arc::new(SqliteSource::open(options)?), store)
     })
+}
+
+pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {
+    let store = Arc::new(SqliteStore::open(options, Role::Sink)?);
+    let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Sink });
+    Ok(SinkEndpoint { inspector, ..SinkEndpoint::new(place(options), Arc::new(SqliteSink::open(options)?), store) })
+}
+
+fn place(options: &Options) -> String {
+    format!("sqlite {}", options.file().display())
 }
 
 /// The SQLite-specific operations of an endpoint, for one file.
@@ -40,7 +36,7 @@ struct SqliteSide {
     role: Role,
 }
 
-impl Extension for SqliteSide {
+impl Inspect for SqliteSide {
     /// Returns the device and inode number of the file. All links to the file share them.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let identity = locate(&self.options, self.role).map(|_| {

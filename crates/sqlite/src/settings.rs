@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Backend, Layout};
+use driftless_core::model::Layout;
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
-use crate::{BACKEND, Journal, Options, Sync, endpoint};
+use crate::{Journal, Options, Sync, endpoint};
 
 pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
     // driftless ignores these: they control Teleport's own poller and cache.
@@ -36,8 +38,8 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
 }
 
 impl Settings for Options {
-    fn backend(&self) -> Backend {
-        BACKEND
+    fn registration(&self) -> &'static Registration {
+        &crate::REGISTRATION
     }
 
     fn layout(&self) -> Layout {
@@ -61,8 +63,12 @@ impl Settings for Options {
         vec![("path", self.path.display().to_string().into())]
     }
 
-    fn open(&self, _: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, side)
+    fn open_source(&self, _: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        endpoint::source(self)
+    }
+
+    fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        endpoint::sink(self)
     }
 }
 

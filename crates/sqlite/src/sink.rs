@@ -49,8 +49,6 @@ impl SqliteSink {
 }
 
 impl Sink for SqliteSink {
-    driftless_core::without!(attach_source, heartbeat, prepare, lost, settle);
-
     fn limits(&self) -> Limits {
         // LIMIT: large enough that thousands of rows share one fsync. Small enough that the changes of a commit take
         // only a part of the memory budget, and that readers of the file never wait long.

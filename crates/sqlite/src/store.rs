@@ -79,8 +79,6 @@ impl SqliteStore {
 }
 
 impl Store for SqliteStore {
-    driftless_core::without!(begin, stamp, visible, frozen);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async {
             let there = self.read("look for table kv", |_| Ok(())).await?;

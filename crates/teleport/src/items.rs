@@ -17,9 +17,9 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{AUTH_SERVERS, Codec, Converter, Heartbeat, LeftOut, Verdict, same_item};
+use driftless_core::convert::{Codec, Converter, LeftOut, Verdict, same_item};
 use driftless_core::error::Result;
-use driftless_core::model::{Item, Micros, Row};
+use driftless_core::model::{Micros, Row};
 
 /// The key under which Teleport stores a cluster's identity, at the cluster's first start.
 const CLUSTER_NAME_KEY: &[u8] = b"/cluster_configuration/name";
@@ -50,8 +50,6 @@ impl Items {
 }
 
 impl Converter for Items {
-    driftless_core::without!(expires);
-
     fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict> {
         if self.same_backend {
             if self.source.expired(row, now)? {
@@ -117,27 +115,6 @@ impl Converter for Items {
         let side = if from_sink { &self.sink } else { &self.source };
         Ok(cluster_id(&side.item(row)?.value))
     }
-
-    fn heartbeats(&self) -> Option<&'static [u8]> {
-        Some(AUTH_SERVERS)
-    }
-
-    fn parse_heartbeat(&self, row: Row<'_>, from_sink: bool) -> Result<Option<Heartbeat>> {
-        let side = if from_sink { &self.sink } else { &self.source };
-        Ok(heartbeat(row.key, &side.item(row)?))
-    }
-}
-
-/// Reads an auth server's heartbeat from `item`. Prefers the expiry time in the item's JSON value, because a store may
-/// round the expiry time that it keeps for the item.
-fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
-    let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
-    let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
-    let declared = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
-    let stored = || item.expires.and_then(|at| Micros::try_from(at / 1_000).ok());
-    let until = declared.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
-    let host = resource["spec"]["hostname"].as_str().unwrap_or_default().to_owned();
-    Some(Heartbeat { server: server.to_owned(), host, until })
 }
 
 /// Returns the cluster's identifier from `value`, which is Teleport's resource `cluster_name`. A cluster gives itself

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::flow::live_cluster::time;
 use driftless_engine::status::State;
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::Tally;

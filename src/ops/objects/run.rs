@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 
 use driftless_core::backoff;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::flow::live_cluster::time;
 use driftless_engine::report::{self, Gauges};
 use driftless_engine::status::{Shared, State};
 use driftless_objects::layout::Layout;

@@ -3,20 +3,20 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Endpoint;
+use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
+use driftless_core::guard::Guard;
 use driftless_core::model::{
     Changes, Commit, Layout, Owner, PartitionId, Position, Row, StreamId, StreamMark, StreamRecord,
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
-use driftless_engine::flow::live_cluster::Guard;
 use driftless_engine::plan;
 use driftless_teleport::filter::{Filter, Verdict, classes};
 
 use super::{Coverage, PastRun};
 use crate::ops::owner;
-use crate::ops::route::{Route, sink_of};
+use crate::ops::route::Route;
 
 impl PastRun<'_> {
     /// Fails if this command must not write to the destination. `begins` is false for a resumed run.
@@ -32,11 +32,11 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Live, if a cluster runs there.
-    pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<Guard>>> {
-        let (Some(guard), Some(sink)) = (route.guard(), &route.sink.sink) else { return Ok(None) };
+    pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<dyn Guard>>> {
+        let Some(guard) = route.guard() else { return Ok(None) };
         // Heartbeats on the destination may be copies that the pipeline itself made.
-        let own = sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
-        guard.admit(own.as_ref()).await.map_err(|error| error.during(self.attempt()))?;
+        let own = route.sink.sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        guard.before_claim(own.as_ref()).await.map_err(|error| error.during(self.attempt()))?;
         Ok(Some(Arc::new(guard)))
     }
 
@@ -46,7 +46,7 @@ impl PastRun<'_> {
     /// # Errors
     /// Config, if the destination has the source's identity.
     async fn refuse_source(&self, route: &Route, covers: &Coverage) -> Result<()> {
-        let Some(place) = route.sink.identity().await? else { return Ok(()) };
+        let Some(place) = route.sink.inspector.identity().await? else { return Ok(()) };
         let is_there = |partition: &PartitionId| {
             partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
@@ -67,7 +67,7 @@ impl PastRun<'_> {
         if self.force {
             return Ok(());
         }
-        let own = sink_of(&route.sink)?.inspect(&StreamId::new(self.configured.name.as_str())).await?;
+        let own = route.sink.sink.inspect(&StreamId::new(self.configured.name.as_str())).await?;
         if own.as_ref().is_some_and(follows) {
             return Err(self.refusal(format!(
                 "the destination is the copy of pipeline {}, and this command would overwrite it with old data; \
@@ -75,14 +75,16 @@ impl PastRun<'_> {
                 self.configured.name
             )));
         }
-        let (Some(store), Layout::Teleport) = (&route.whole_sink, route.sink.layout) else { return Ok(()) };
+        if !route.is_cluster() {
+            return Ok(());
+        }
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
         let is_foreign = |row: Row<'_>| {
             let takes = matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take));
             Ok(classes::is_authority(row.key) && !(own.is_some() && takes))
         };
-        if !pages::any_row(store.as_ref(), is_foreign).await? {
+        if !pages::any_row(&*route.whole_sink, is_foreign).await? {
             return Ok(());
         }
         Err(self.refusal(
@@ -96,13 +98,15 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Config, if there are such items.
-    pub(super) async fn refuse_leftovers(&self, sink: &Endpoint) -> Result<()> {
-        let (Some(store), Layout::Teleport) = (&sink.store, sink.layout) else { return Ok(()) };
+    pub(super) async fn refuse_leftovers(&self, sink: &SinkEndpoint) -> Result<()> {
+        if self.configured.dst.layout() != Layout::Teleport {
+            return Ok(());
+        }
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
         let is_left_out =
             |row: Row<'_>| Ok(!matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take)));
-        if !pages::any_row(store.as_ref(), is_left_out).await? {
+        if !pages::any_row(&*sink.store, is_left_out).await? {
             return Ok(());
         }
         Err(self.refusal(

@@ -6,24 +6,23 @@
 //! request until that run finishes or `--force` abandons it. These commands never contact the configured source.
 
 mod guard;
-mod wrappers;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Side, past as endpoint};
+use driftless_core::endpoint::{Side, SourceEndpoint};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, StreamId, Table};
 use driftless_core::store::Store;
+use driftless_engine::pipeline::Mode;
 use driftless_engine::status::Shared;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::{Cursor, Disk, Keys, Reader, list};
 use tokio_util::sync::CancellationToken;
 
-use self::wrappers::{KeepExisting, NoResync, NoScan};
 use crate::config::{Config, Pipeline as Configured};
 use crate::ops::journal::Bound;
 use crate::ops::local::Local;
-use crate::ops::route::{Route, open, sink_of};
+use crate::ops::route::Route;
 use crate::ops::shared::{Log, leader};
 use crate::ops::{halt_on, owner, wall_clock, work};
 
@@ -119,13 +118,12 @@ impl<'c> PastRun<'c> {
         // Two configurations without a `name` use the same journal, which holds the changes of only one source.
         let captured = Local::new(&config.state_dir, leader(config, configured)).sides();
         let captured = captured.lines().next().unwrap_or_default();
-        let source = open(config, configured, Side::Source)?;
-        if configured.has_default_name() && !captured.is_empty() && captured != source.describe() {
+        let source = config.open_source(configured)?;
+        if configured.has_default_name() && !captured.is_empty() && captured != source.place {
             return Err(Error::config(format!(
                 "cannot {verb} {}: the journal belongs to {captured}, but `src` is {}; set `name` and `state_dir` to \
                  those of the pipeline that wrote the journal",
-                configured.name,
-                source.describe()
+                configured.name, source.place
             )));
         }
         let may_hold_data = force || verb == "replay";
@@ -180,8 +178,8 @@ impl<'c> PastRun<'c> {
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
     pub(super) async fn unfinished(&self, request: &str) -> Result<Option<Coverage>> {
-        let side = open(self.config, self.configured, Side::Sink)?;
-        let sink = sink_of(&side)?;
+        let side = self.config.open_sink(self.configured)?;
+        let sink = &side.sink;
         let Some(record) = sink.inspect(&self.stream).await? else { return Ok(None) };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
         let covered = Coverage::read(&record.scope.extent);
@@ -239,9 +237,10 @@ impl<'c> PastRun<'c> {
         covers: &Coverage,
     ) -> Result<Route> {
         let place = format!("journal {}", self.log.name);
-        let mut route =
-            Route::between(self.config, self.configured, endpoint(&*self.configured.src, place, past, store))?;
-        route.sink.limit_to_tables(tables)?;
+        let mut route = Route::between(self.config, self.configured, SourceEndpoint::new(place, past, store))?;
+        if !route.is_cluster() {
+            route.sink.limit_to_tables(tables)?;
+        }
         route.stream = self.stream.clone();
         route.local = Local::new(&self.config.state_dir, self.stream.as_str());
         route.scope.extent = covers.extent(&self.filter());
@@ -267,30 +266,22 @@ impl<'c> PastRun<'c> {
         let guard = self.refuse_live(&route).await?;
         self.register(needs).await;
         let halt = stop.child_token();
-        let (owner, configured) = (ownership.owner().clone(), self.configured);
-        let mut pipeline = work::pipeline(&route, self.config, configured, owner, false, status, halt.clone())?;
-        pipeline.source = Arc::new(NoResync(Arc::clone(&pipeline.source)));
+        let owner = ownership.owner().clone();
+        let mut pipeline = work::pipeline(&route, self.config, owner, false, status, halt.clone());
+
         pipeline.guard = guard;
         // `snapshot: diff` and `force` let `run` and `clone` write over existing data, but not `replay` and `restore`.
         pipeline.settings.starts_with_diff = false;
         pipeline.settings.force = false;
         if self.may_hold_data {
-            pipeline.sink = Arc::new(KeepExisting(Arc::clone(&pipeline.sink)));
-            pipeline.sink_store = Arc::new(NoScan(Arc::clone(&pipeline.sink_store)));
+            pipeline.settings.mode = Mode::Overlay;
         }
-        if let Some(sink) = &route.sink.sink {
-            self.mark_replica(sink.as_ref(), ownership.owner()).await?;
-        }
+        self.mark_replica(&*route.sink.sink, ownership.owner()).await?;
         let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
         let (result, _) = halt_on(past.done(), &halt, pipeline.run(&mut repairs)).await;
         // Mark the replica again. Its own pipeline may have reacted to the first mark, and resynced before our last
         // writes arrived.
-        if let Some(sink) = &route.sink.sink {
-            let marked = self.mark_replica(sink.as_ref(), ownership.owner()).await;
-            if result.is_ok() {
-                marked?;
-            }
-        }
+        let result = result.and(self.mark_replica(&*route.sink.sink, ownership.owner()).await);
 
         let sink = Arc::clone(&pipeline.sink);
         drop(pipeline);

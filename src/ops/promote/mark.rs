@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::Endpoint;
+use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Claim, Micros, Owner, Promotion, StreamId};
 use driftless_core::sink::Sink;
@@ -45,7 +45,7 @@ pub async fn set_live(
     cluster: Option<Uuid>,
     answers: bool,
 ) -> Result<Option<String>> {
-    let marks = Marks::of(route, owner)?;
+    let marks = Marks::of(route, owner);
     let other = if answers { marks.of_source().await.unwrap_or_default() } else { StoredMark::default() };
     let known = marks.sink.read().await?;
     let earlier = || [&other.mark, &known.mark].into_iter().flatten();
@@ -68,11 +68,8 @@ pub async fn set_live(
 
 /// Returns the hook with which `run` and `clone` write an end mark to the destination, once all their checks have
 /// passed.
-///
-/// # Errors
-/// Bug, if the route was opened without a destination.
-pub fn demotion(route: &Route, owner: &Owner) -> Result<Arc<dyn Demote>> {
-    Ok(Arc::new(Marks::of(route, owner)?))
+pub fn demotion(route: &Route, owner: &Owner) -> Arc<dyn Demote> {
+    Arc::new(Marks::of(route, owner))
 }
 
 /// The marks of both sides of a pipeline.
@@ -88,14 +85,14 @@ struct Marks {
 }
 
 impl Marks {
-    fn of(route: &Route, owner: &Owner) -> Result<Self> {
-        Ok(Self {
-            sink: Place::of(&route.sink)?,
-            source: route.source_as_sink.as_ref().map(Place::of).transpose()?,
+    fn of(route: &Route, owner: &Owner) -> Self {
+        Self {
+            sink: Place::of(&route.sink),
+            source: route.source_as_sink.as_ref().map(Place::of),
             owner: owner.clone(),
             overwrites: route.overwrites,
             patience: route.timing.limits.answer,
-        })
+        }
     }
 
     /// Returns the source's mark; `None` if the source cannot say whether it has one.
@@ -171,9 +168,8 @@ impl StoredMark {
 }
 
 impl Place {
-    fn of(side: &Endpoint) -> Result<Self> {
-        let closed = || Error::bug("cannot use a promotion mark: its store is not open for writing");
-        Ok(Self { store: side.sink.clone().ok_or_else(closed)?, stream: side.promotion_stream() })
+    fn of(side: &SinkEndpoint) -> Self {
+        Self { store: Arc::clone(&side.sink), stream: side.promotion_stream() }
     }
 
     async fn read(&self) -> Result<StoredMark> {

@@ -15,8 +15,7 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Layout, Micros, Promotion, StreamRecord};
-use driftless_engine::flow::live_cluster::time;
+use driftless_core::model::{Layout, Micros, Promotion, StreamRecord, time};
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
@@ -32,7 +31,6 @@ use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::was_consistent;
 use crate::ops::{owner, shared, status, wall_clock};
-use crate::registry::bodies;
 
 mod catch_up;
 pub mod mark;
@@ -142,7 +140,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         (receipt.source, receipt.source_error) = (Source::Lost, Some(error.to_string()));
     }
     let is_lost = receipt.source == Source::Lost;
-    let is_cluster = route.sink.layout == Layout::Teleport;
+    let is_cluster = route.is_cluster();
     match &record {
         // Look at the record first: a process that has just started does not know yet whether the copy was complete.
         Some(record) if was_consistent(&record.frontier()) => {}
@@ -188,12 +186,11 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
 /// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:
 /// such a destination holds no cluster, and may be large.
 async fn contents(route: &Route) -> Result<Contents> {
-    match &route.whole_sink {
-        Some(store) if route.sink.layout == Layout::Teleport => {
-            cluster::read_with_timeout(&**store, &*bodies(route.sink.backend)?, route.timing.limits.answer).await
-        }
-        _ => Ok(Contents::default()),
+    if !route.is_cluster() {
+        return Ok(Contents::default());
     }
+    let [_, codec] = &route.codecs;
+    cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
 }
 
 /// Returns a new receipt with the settings that auth servers need to use the destination.

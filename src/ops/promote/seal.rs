@@ -12,7 +12,7 @@ use crate::config::{Config, Pipeline};
 use crate::ops::owner::{self, Ownership};
 use crate::ops::promote::catch_up::own;
 use crate::ops::promote::{Receipt, Source, contents, mark};
-use crate::ops::route::{Route, sink_of};
+use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
 use crate::ops::{status, unchosen_readers};
 
@@ -95,7 +95,7 @@ impl LockedCopy<'_> {
         let (name, route) = (&self.pipeline.name, &self.route);
         if has_run {
             self.receipt.contents = contents(route).await?;
-            if route.sink.layout == Layout::Teleport
+            if route.is_cluster()
                 && let Some(why) = self.receipt.contents.refusals().into_iter().next()
             {
                 return Err(Error::config(format!(
@@ -120,7 +120,7 @@ impl LockedCopy<'_> {
 pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
     while let Some(record) = fence(route, owner).await? {
         failpoint::reach("promote-releasing");
-        match sink_of(&route.sink)?.forget(&route.stream, &record).await {
+        match route.sink.sink.forget(&route.stream, &record).await {
             Err(error) if error.fault() == Fault::Fenced => {}
             forgotten => return forgotten,
         }
@@ -131,10 +131,8 @@ pub async fn release(route: &Route, owner: &Owner) -> Result<()> {
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
 /// Does not wait for a `source` that is lost.
 pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route, source: Source) -> Option<String> {
-    if !route.source.has_slot() || !unchosen_readers(config, pipeline).is_empty() {
-        return None;
-    }
-    let dropped = tokio::time::timeout(route.timing.limits.answer, route.source.drop_slot());
+    let slot = route.source.slot.as_ref().filter(|_| unchosen_readers(config, pipeline).is_empty())?;
+    let dropped = tokio::time::timeout(route.timing.limits.answer, slot.remove());
     let is_gone = source == Source::Answers
         && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
@@ -149,7 +147,7 @@ pub async fn drop_slot(config: &Config, pipeline: &Pipeline, route: &Route, sour
 /// Claims every lane of a stream, so that no earlier process can commit any more. Returns the stream's record, or
 /// `None` if there is none.
 async fn fence(route: &Route, owner: &Owner) -> Result<Option<StreamRecord>> {
-    let (sink, stream) = (sink_of(&route.sink)?, &route.stream);
+    let (sink, stream) = (&route.sink.sink, &route.stream);
     for _ in 0..TRIES {
         let Some(record) = sink.inspect(stream).await? else { return Ok(None) };
         let mut claimed = Ok(());

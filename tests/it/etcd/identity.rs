@@ -1,7 +1,6 @@
 //! The identity of a cluster, by which driftless knows whether both sides are the same one.
 
 use driftless::config;
-use driftless_core::endpoint::Side;
 use driftless_core::yaml::Process;
 use driftless_testkit::etcd::{Etcd, PASSWORD, Release, Setup};
 
@@ -16,7 +15,7 @@ async fn a_user_without_access_to_the_keys_reads_the_identity() {
         let side = format!("peers: [{:?}], username: reader, password_file: {:?}", server.url(), password.path());
         let yaml = format!("src: {{ type: etcd, {side}, prefix: /other/ }}\ndst: {{ type: sqlite, path: /x }}\n");
         let config = config::parse("clone.yaml", &yaml, &Process).unwrap();
-        let source = driftless::ops::route::open(&config, &config.pipelines[0], Side::Source).unwrap();
-        assert!(source.identity().await.unwrap().unwrap().starts_with("etcd/"));
+        let source = config.open_source(&config.pipelines[0]).unwrap();
+        assert!(source.inspector.identity().await.unwrap().unwrap().starts_with("etcd/"));
     }
 }

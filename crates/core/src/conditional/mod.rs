@@ -208,8 +208,6 @@ impl<R: Records> ConditionalSink<R> {
 }
 
 impl<R: Records> Sink for ConditionalSink<R> {
-    crate::without!(attach_source, lost, settle);
-
     fn limits(&self) -> Limits {
         self.records.limits()
     }

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use super::{Endpoint, Extension};
+
+
+use crate::endpoint::{Inspect, SourceEndpoint};
 use crate::error::Error;
 use crate::model::{Batch, Checkpoint, Finding, Position, Table};
 use crate::pool::Pool;
@@ -14,13 +16,10 @@ use crate::store::{Range, Store};
 
 struct Lost;
 
-impl Endpoint {
+impl SourceEndpoint {
     /// Makes every request to this source fail at once with a transient error.
     pub fn mark_lost(&mut self) {
-        self.source = Some(Arc::new(Lost));
-        self.store = Some(Arc::new(Lost));
-        self.followed = Some(Arc::new(Lost));
-        self.extension = Arc::new(Lost);
+        *self = Self { inspector: Arc::new(Lost), ..Self::new(self.place.clone(), Arc::new(Lost), Arc::new(Lost)) };
     }
 }
 
@@ -34,7 +33,6 @@ macro_rules! fail {
 }
 
 impl Source for Lost {
-    crate::without!(repin, keep, problem, is_near_limit);
     fail! {
         head() -> Checkpoint;
         pin() -> Checkpoint;
@@ -44,7 +42,6 @@ impl Source for Lost {
 }
 
 impl Store for Lost {
-    crate::without!(stamp);
     fail! {
         begin() -> ();
         tables() -> Vec<Arc<Table>>;
@@ -57,7 +54,7 @@ impl Store for Lost {
     }
 }
 
-impl Extension for Lost {
+impl Inspect for Lost {
     fail! {
         identity() -> Option<String>;
         findings() -> Vec<Finding>;

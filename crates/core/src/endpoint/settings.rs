@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::Endpoint;
 use crate::convert::columns::Columns;
+use crate::endpoint::{Registration, SinkEndpoint, SourceEndpoint};
 use crate::error::Result;
 use crate::model::{Backend, Layout, Slice};
 
@@ -82,8 +82,13 @@ pub struct SourceTraits {
 
 /// The settings of one side, as a backend has read them from the configuration.
 pub trait Settings: Any + fmt::Debug + Send + Sync {
-    /// Returns the side's backend.
-    fn backend(&self) -> Backend;
+    /// Returns the side's backend, with its codecs.
+    fn registration(&self) -> &'static Registration;
+
+    /// Returns the name of the side's backend.
+    fn backend(&self) -> Backend {
+        self.registration().backend
+    }
 
     /// Returns how the store holds its items.
     fn layout(&self) -> Layout;
@@ -104,7 +109,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         None
     }
 
-    /// Whether the side is a [`super::Topic`].
+    /// Whether the side is a topic, which passes changes on to other pipelines.
     fn is_topic(&self) -> bool {
         false
     }
@@ -131,7 +136,9 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str>;
 
     /// Returns what is known about the side as a source.
-    fn traits(&self) -> SourceTraits;
+    fn traits(&self) -> SourceTraits {
+        SourceTraits::default()
+    }
 
     /// Describes where or how the stream writes to the destination. For a prefix, the text is `, under "/a/"`. Empty if
     /// the backend has no such setting. The sink records this text, so its form must never change. If the text differs
@@ -151,7 +158,9 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
 
     /// Returns the keys that an auth server needs under `storage:` in `teleport.yaml` to use this store, except `type`.
     /// Contains no password.
-    fn storage(&self) -> Vec<(&'static str, Value)>;
+    fn storage(&self) -> Vec<(&'static str, Value)> {
+        Vec::new()
+    }
 
     /// Returns the values of the Helm chart `teleport-cluster` that select this store. Empty if the chart has no such
     /// values; then the operator passes the section `storage:` to the chart.
@@ -159,11 +168,17 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Opens the side.
+    /// Opens the side as a source. Connects to nothing.
     ///
     /// # Errors
     /// Config if the settings are wrong.
-    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint>;
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint>;
+
+    /// Opens the side as a destination. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config if the settings are wrong.
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint>;
 }
 
 /// Returns `settings` as the type `T` of one backend; `None` if they belong to another backend.

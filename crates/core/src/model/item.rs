@@ -21,3 +21,8 @@ impl Item {
         self.expires.is_some_and(|at| at <= i128::from(now) * 1_000)
     }
 }
+
+/// Returns a time for messages, in whole seconds.
+pub fn time(at: Micros) -> String {
+    jiff::Timestamp::from_second(at.div_euclid(1_000_000)).map(|at| at.to_string()).unwrap_or_default()
+}

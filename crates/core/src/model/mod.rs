@@ -24,7 +24,7 @@ pub use claim::{Activity, Claim, LaneRecord, Owner, Scope, StreamId, StreamRecor
 pub use event::Event;
 pub use finding::{Finding, Level, Unseen};
 pub use hash::bucket;
-pub use item::{Item, Micros};
+pub use item::{Item, Micros, time};
 pub use loopback::is_loopback;
 pub use marks::{StreamMark, WalkId};
 pub use position::{PartitionId, Position};

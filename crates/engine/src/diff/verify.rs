@@ -30,6 +30,7 @@ use crate::clock::Clock;
 use crate::diff::compare::{self, Difference};
 use crate::diff::lookup::Lookup;
 use crate::diff::merge::{self, Finished, Page};
+use crate::pipeline::Mode;
 
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
@@ -51,8 +52,12 @@ const BOUND_BYTES: usize = 256;
 pub struct Sides {
     /// The stream that copies the source into the sink. Its frontier shows which changes the sink has.
     pub stream: StreamId,
-    /// The source, which reports its head.
-    pub source: Arc<dyn Source>,
+    /// Whether rows that only the sink has are differences.
+    pub mode: Mode,
+    /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.
+    pub is_key_value: bool,
+    /// Asks for the source's head.
+    pub head: Box<dyn Fn() -> Fut<'static, Checkpoint> + Send + Sync>,
     /// The source's current rows.
     pub source_store: Arc<dyn Store>,
     /// The sink. The comparison reads the stream's frontier from it.
@@ -132,7 +137,7 @@ impl Verdict {
 pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
     let mut verdict = Verdict { live: sides.live, ..Verdict::default() };
     let ranges = sides.source_store.ranges(1).await?;
-    let mut sink_ranges = sides.sink_store.ranges(1).await?;
+    let mut sink_ranges = sides.mode.swept_ranges(&*sides.sink_store, 1).await?;
     let mut refused = Vec::new();
     for range in &ranges {
         let of_sink = sink_ranges.iter().position(|of_sink| of_sink.table.name == range.table.name);
@@ -160,17 +165,17 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
         ..Unseen::new(format!("table {name} was not compared: {error}"), "")
     };
     verdict.refused = refused.into_iter().map(unseen).collect();
-    verdict.head = sides.source.head().await?;
+    verdict.head = (sides.head)().await?;
     Ok(verdict)
 }
 
 /// A range of the source and a range of the sink, which should have the same keys.
 type Part = [Option<Range>; 2];
 
-/// If the stores hold a Teleport cluster, splits both ranges at the same keys. Otherwise returns them as one part.
+/// If the stores are key-value stores, splits both ranges at the same keys. Otherwise returns them as one part.
 async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Result<Vec<Part>> {
     let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
-    let Some(of_sink) = of_sink.filter(|_| sides.converter.heartbeats().is_some()) else { return Ok(undivided) };
+    let Some(of_sink) = of_sink.filter(|_| sides.is_key_value) else { return Ok(undivided) };
     let cuts = sides.source_store.ranges(PARTS).await?.into_iter().filter_map(|part| of_source.start_of(&part));
     let cuts = cuts.filter(|cut| (1..=BOUND_BYTES).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic));
     let bounds: Vec<Vec<u8>> = [Vec::new()].into_iter().chain(cuts).chain([Vec::new()]).collect();
@@ -304,7 +309,7 @@ async fn recheck(
             return Ok(());
         }
         hash_source_rows(sides, table, &mut suspects).await?;
-        let head = sides.source.head().await?.tail();
+        let head = (sides.head)().await?.tail();
         if verdict.live {
             // If the source does not know its head, the sink's progress cannot be measured.
             verdict.live = !head.is_empty() && frontier_passes(sides, &head).await?;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
+use driftless_core::guard::Guard;
 use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
 
 use crate::flow::frontier::Frontier;
-use crate::flow::live_cluster::Guard;
 use crate::flow::window::Window;
 use crate::lane::inbox::Feeder;
 use crate::lane::route::{Router, Work};
@@ -23,13 +23,13 @@ pub struct Dispatcher {
     pub(crate) window: Option<Window>,
     /// Set if the tail's last batch ended in the middle of a source transaction: the position that the batch reached.
     open: Option<(PartitionId, Position)>,
-    guard: Option<Arc<Guard>>,
+    guard: Option<Arc<dyn Guard>>,
 }
 
 impl Dispatcher {
     /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
     /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
-    pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<Guard>>) -> Self {
+    pub fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a stream has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
         Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard }
@@ -108,7 +108,7 @@ impl Dispatcher {
             return Ok(());
         }
         let step = guard.unwritten(&self.routed);
-        step.map_or(Ok(()), |step| self.mark(&step.forget, &step.upto).map(drop))
+        step.map_or(Ok(()), |(forget, upto)| self.mark(&forget, &upto).map(drop))
     }
 
     fn note_open(&mut self, batch: &Batch) {

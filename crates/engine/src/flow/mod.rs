@@ -3,6 +3,6 @@
 pub mod dispatcher;
 pub mod ended_partitions;
 pub mod frontier;
-pub mod live_cluster;
+pub(crate) mod guard_watch;
 pub mod resync_handoff;
 pub mod window;

@@ -286,8 +286,6 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
 struct Expired;
 
 impl Converter for Expired {
-    driftless_core::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::Delete)
     }

@@ -18,7 +18,7 @@ use crate::claimed_lanes::{ClaimedLanes, Event, PREPARE, SETTLE, TABLES};
 use crate::diff::key_digest::KeyDigest;
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
-use crate::phase::resync::{Comparer, OnPage, all_ranges};
+use crate::phase::resync::{Comparer, OnPage, all_ranges, swept_ranges};
 use crate::phase::snapshot;
 use crate::pipeline::Pipeline;
 use crate::status::State;
@@ -154,7 +154,7 @@ async fn compare(
         if compares_all {
             comparer.walk_source(None, all_ranges(store.as_ref()).await?, on_page).await?;
         }
-        comparer.walk_sink(None, all_ranges(pipeline.sink_store.as_ref()).await?).await?;
+        comparer.walk_sink(None, swept_ranges(pipeline).await?).await?;
         Ok((comparer.tally, comparer.common))
     };
     let mut work = std::pin::pin!(work);
@@ -217,7 +217,7 @@ pub(crate) async fn refuse_added_items(
 async fn keys(pipeline: &Pipeline) -> Result<KeyDigest> {
     let tables = pipeline.source_store.tables().await?;
     let (store, mut keys) = (pipeline.sink_store.as_ref(), KeyDigest::default());
-    for range in store.ranges(1).await? {
+    for (range, _) in swept_ranges(pipeline).await? {
         if !tables.iter().any(|table| table.name == range.table.name) {
             continue;
         }

@@ -15,7 +15,7 @@ use driftless_core::model::{Checkpoint, PartitionId, Position, StreamMark, Table
 use driftless_core::store::{Stamp, Store};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::pipeline::Pipeline;
+use crate::pipeline::{Mode, Pipeline};
 
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, Stamp)>;
@@ -58,6 +58,13 @@ fn has_all_changes(mark: &Position, stamp: &Stamp) -> bool {
 pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
     let mut upto = missing_marks(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
     let lost = claimed.pipeline.sink.lost(tables).await?;
+    if !lost.is_empty() && claimed.pipeline.settings.mode == Mode::Overlay {
+        return Err(Error::config(format!(
+            "cannot continue an unfinished restore or replay: the destination has lost the tables {}; recover these \
+             tables with their rows, or start again in another destination",
+            lost.join(", ")
+        )));
+    }
     if !lost.is_empty() {
         // Record the loss first. The sink is about to create these tables again, and after a crash the next session
         // would not notice that they are empty.

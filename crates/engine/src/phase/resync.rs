@@ -90,7 +90,7 @@ impl<'a> Comparer<'a> {
         let sink = self.pipeline.sink_store.as_ref();
         let mut ranges = resumed(sink, &checkpoint, sweep).await?;
         if sweep.ranges(&checkpoint).next().is_none() {
-            ranges = all_ranges(sink).await?;
+            ranges = swept_ranges(self.pipeline).await?;
             let marks = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
             self.handoff.mark(Vec::new(), marks.collect()).await?;
         }
@@ -103,7 +103,7 @@ impl<'a> Comparer<'a> {
     pub(crate) async fn repair(mut self) -> Result<Tally> {
         preflight::refuse_empty_or_other_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
-        let ranges = all_ranges(self.pipeline.sink_store.as_ref()).await?;
+        let ranges = swept_ranges(self.pipeline).await?;
         self.walk_sink(None, ranges).await?;
         let ranges = all_ranges(self.source.as_ref()).await?;
         self.walk_source(None, ranges, &mut |_| Ok(())).await?;
@@ -325,4 +325,10 @@ pub(crate) async fn resumed(store: &dyn Store, checkpoint: &Checkpoint, walk: Wa
         }
     }
     Ok(ranges)
+}
+
+/// Returns the ranges of the sink in which to look for extra rows, each from its start.
+pub(crate) async fn swept_ranges(pipeline: &Pipeline) -> Result<Ranges> {
+    let ranges = pipeline.settings.mode.swept_ranges(&*pipeline.sink_store, 1).await?;
+    Ok(ranges.into_iter().map(|range| (range, Position::Start)).collect())
 }

@@ -9,7 +9,7 @@ use driftless_core::model::{Batch, PartitionId, Position, StreamRecord};
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
-use crate::pipeline::Pipeline;
+use crate::pipeline::{Mode, Pipeline};
 use crate::plan::{self, Plan};
 use crate::preflight::seed::SampleComparison;
 use crate::report;
@@ -87,7 +87,11 @@ pub(crate) async fn refuse_empty_or_other_source(pipeline: &Pipeline) -> Result<
     let needs_record = pipeline.source_identity.is_some() && pipeline.converter.identity_key().is_none();
     let record = if needs_record { pipeline.sink.inspect(&pipeline.settings.stream).await? } else { None };
     let is_same = refuse_other_source(pipeline, record.as_ref()).await?;
-    if is_same || holds_any(pipeline.source_store.as_ref()).await? || !holds_any(pipeline.sink_store.as_ref()).await? {
+    if is_same
+        || pipeline.settings.mode == Mode::Overlay
+        || holds_any(pipeline.source_store.as_ref()).await?
+        || !holds_any(pipeline.sink_store.as_ref()).await?
+    {
         return Ok(());
     }
     Err(refused(pipeline, "holds nothing any more"))
@@ -148,11 +152,11 @@ pub(crate) async fn mark(pipeline: &Pipeline) -> Result<Option<(PartitionId, Pos
     Ok(identity(pipeline).await?.map(|identity| (plan::source(&identity), Position::End)))
 }
 
-/// Returns the identity of the source's store, or `None` if the data identifies itself. For example, a Teleport cluster
+/// Returns the identity of the source's store, or `None` if the data identifies itself. For example, a cluster
 /// counts as the same source even after it has moved to another store.
 async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
     match &pipeline.source_identity {
-        Some(ask) if pipeline.converter.identity_key().is_none() => ask().await,
+        Some(source) if pipeline.converter.identity_key().is_none() => source.identity().await,
         _ => Ok(None),
     }
 }

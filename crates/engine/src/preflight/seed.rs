@@ -38,7 +38,7 @@ impl SampleComparison {
         let tables: HashMap<_, _> =
             source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
         let mut found = Self::default();
-        for range in sink.ranges(RANGES).await? {
+        for range in pipeline.settings.mode.swept_ranges(sink, RANGES).await? {
             let Some(table) = tables.get(&range.table.name).filter(|_| found.rows < ROWS) else { continue };
             let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else { continue };
             let mut others = Lookup::new(source, table, page.rows().map(|row| row.key).collect());

@@ -12,7 +12,7 @@ use driftless_core::model::{Checkpoint, Owner, Scope, StreamId};
 use driftless_core::sink::Limits;
 use driftless_core::timing::Timing;
 use driftless_engine::diff::tally::Tally;
-use driftless_engine::pipeline::{Pipeline, RepairRequest, Settings};
+use driftless_engine::pipeline::{Mode, Pipeline, RepairRequest, Settings};
 use driftless_engine::plan;
 use driftless_engine::status::{Shared, State, Status};
 use driftless_testkit::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
@@ -382,6 +382,7 @@ impl Run {
                 parallel: self.shape.parallel,
                 force: false,
                 prune: false,
+                mode: Mode::Mirror,
                 starts_with_diff: false,
                 replace_copy: false,
                 takeover,

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::columns::{Columns, ItemColumns};
-use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Backend, Layout, is_loopback};
+use driftless_core::model::{Layout, is_loopback};
 use driftless_core::yaml::Section;
 use serde_json::Value;
 
-use crate::{BACKEND, Options, Role, body, endpoint};
+use crate::{Options, Role, body, endpoint};
 
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,8 +61,8 @@ pub(crate) fn read(keys: Section<'_>, side: Side) -> Result<Arc<dyn Settings>> {
 }
 
 impl Settings for EtcdSettings {
-    fn backend(&self) -> Backend {
-        BACKEND
+    fn registration(&self) -> &'static Registration {
+        &crate::REGISTRATION
     }
 
     fn layout(&self) -> Layout {
@@ -110,8 +112,12 @@ impl Settings for EtcdSettings {
         keys
     }
 
-    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, pipeline, side)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        endpoint::source(self, pipeline)
+    }
+
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        endpoint::sink(self, pipeline)
     }
 }
 

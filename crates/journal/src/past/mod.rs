@@ -123,8 +123,6 @@ impl Shared {
 }
 
 impl Source for Past {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     /// Until the engine asks the tail for a batch, returns [`Span::whole`], which tells the engine where the
     /// destination becomes consistent. Afterwards returns [`Span::end`]. Both results also list the partitions that
     /// ended before the span, so that the engine does not forget them.

@@ -154,8 +154,6 @@ impl Walk {
 }
 
 impl Store for Pages {
-    driftless_core::without!(begin, stamp, visible);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async { Ok(self.0.tables.clone()) })
     }
@@ -199,8 +197,6 @@ impl Store for Pages {
 pub struct EmptyStore;
 
 impl Store for EmptyStore {
-    driftless_core::without!(begin, stamp, visible, frozen);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async { Ok(Vec::new()) })
     }

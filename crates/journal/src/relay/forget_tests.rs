@@ -65,8 +65,6 @@ fn batches(written: usize) -> Vec<(PartitionId, Position, Position, Option<usize
 }
 
 impl Source for Chain {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let mut head = Checkpoint::default();

@@ -385,8 +385,6 @@ struct Journaled {
 }
 
 impl Source for Journaled {
-    driftless_core::without!(kept, is_near_limit);
-
     /// Returns the source's head, plus the ended partitions that the journal still tracks. Without them, a destination
     /// could forget an ended partition before it has told the relay that it has reached the partition's end.
     fn head(&self) -> Fut<'_, Checkpoint> {

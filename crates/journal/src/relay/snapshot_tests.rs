@@ -66,8 +66,6 @@ fn state(head: u64) -> BTreeMap<String, String> {
 }
 
 impl Store for Shelf {
-    driftless_core::without!(begin, stamp, visible);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }

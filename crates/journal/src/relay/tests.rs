@@ -81,8 +81,6 @@ impl Numbers {
 }
 
 impl Source for Numbers {
-    driftless_core::without!(repin, kept, keep, problem);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok(at(*self.0.head.borrow())) })
     }

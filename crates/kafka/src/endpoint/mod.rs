@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::convert::columns::ItemColumns;
-use driftless_core::endpoint::{
-    Endpoint, Extension, PipelineOptions, Side, {self},
-};
+use driftless_core::endpoint::{Inspect, PipelineOptions, SinkEndpoint, SourceEndpoint, TopicReader, TopicWriter};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Assignment, Finding, Layout, Micros, Slice};
 use driftless_core::source::Fut;
@@ -27,42 +25,48 @@ use crate::source::KafkaSource;
 use crate::store::{Heartbeats, KafkaStore, Role};
 use crate::topic::Topic;
 use crate::topic::group::Group;
-use crate::{BACKEND, admin, convert};
+use crate::{admin, convert};
 
-pub(crate) fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
+pub(crate) fn source(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+    let slice = settings.slice.ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
+    let (place, topic) = open(settings, pipeline)?;
+    let index = Arc::new(Index::new(&topic, [slice.index].into_iter(), pipeline.state_dir.clone()));
+    let contents = sink::contents(topic.options.layout, pipeline.sink.backend());
+    let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
+    let source =
+        KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: pipeline.memory / 8 };
+    let role = Role::Applier(Arc::clone(&partition));
+    let store = KafkaStore { topic: Arc::clone(&topic), index, role: role.clone() };
+    Ok(SourceEndpoint {
+        inspector: Arc::new(TopicSide { topic, role }),
+        topic: Some(partition),
+        ..SourceEndpoint::new(format!("{place}/{}", slice.index), Arc::new(source), Arc::new(store))
+    })
+}
+
+pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+    let (place, topic) = open(settings, pipeline)?;
+    let index = Arc::new(Index::new(&topic, 0..topic.options.partitions, pipeline.state_dir.clone()));
+    let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
+    let role = Role::Capture(Arc::clone(&catalog));
+    let store = KafkaStore { topic: Arc::clone(&topic), index: Arc::clone(&index), role: role.clone() };
+    let sink = KafkaSink { topic: Arc::clone(&topic), index, catalog: Arc::clone(&catalog), memory: pipeline.memory };
+    Ok(SinkEndpoint {
+        inspector: Arc::new(TopicSide { topic, role }),
+        topic: Some(catalog),
+        ..SinkEndpoint::new(place, Arc::new(sink), Arc::new(store))
+    })
+}
+
+/// Returns the side's name in messages, and its topic.
+fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(String, Arc<Topic>)> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
     let destination = serde_json::json!([pipeline.sink.backend().0, pipeline.sink.storage()]).to_string();
     let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
     topic.open(&format!("{}.{destination:08x}", Slice::pipeline(pipeline.name)))?;
-    let (layout, memory, folder) = (options.layout, pipeline.memory, pipeline.state_dir.clone());
-    let mut place = format!("kafka {} {}", options.connection.brokers, options.topic);
-    let (mut source, mut sink) = (None, None);
-    let (role, index) = match settings.slice.filter(|_| side == Side::Source) {
-        Some(slice) => {
-            place.push_str(&format!("/{}", slice.index));
-            let index = Arc::new(Index::new(&topic, [slice.index].into_iter(), folder));
-            let contents = sink::contents(layout, pipeline.sink.backend());
-            let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
-            let opened =
-                KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: memory / 8 };
-            source = Some(Arc::new(opened) as _);
-            (Role::Applier(partition), index)
-        }
-        None => {
-            let index = Arc::new(Index::new(&topic, 0..options.partitions, folder));
-            let catalog = Arc::new(catalog(layout, pipeline)?);
-            let role = Role::Capture(Arc::clone(&catalog));
-            let opened = KafkaSink { topic: Arc::clone(&topic), index: Arc::clone(&index), catalog, memory };
-            sink = Some(Arc::new(opened) as _);
-            (role, index)
-        }
-    };
-    let store: Option<Arc<dyn Store>> =
-        Some(Arc::new(KafkaStore { topic: Arc::clone(&topic), index, role: role.clone() }));
-    let extension = Arc::new(TopicSide { topic, role });
-    Ok(Endpoint { backend: BACKEND, layout, source, sink, followed: store.clone(), store, place, extension })
+    Ok((format!("kafka {} {}", options.connection.brokers, options.topic), topic))
 }
 
 fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
@@ -75,13 +79,13 @@ fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
     Ok(Catalog { backend, layout, columns, prepared: Mutex::default(), progress: Mutex::default() })
 }
 
-/// Implements [`Extension`] for a side that is a topic.
+/// Implements [`Inspect`] for a side that is a topic.
 struct TopicSide {
     topic: Arc<Topic>,
     role: Role,
 }
 
-impl Extension for TopicSide {
+impl Inspect for TopicSide {
     /// Returns the identity that the first capture gave the topic.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let role = self.role.clone();
@@ -108,19 +112,15 @@ impl Extension for TopicSide {
             Ok(found)
         })
     }
+}
 
-    fn topic(self: Arc<Self>) -> Option<Arc<dyn endpoint::Topic>> {
-        Some(self)
+impl TopicWriter for Catalog {
+    fn publish(&self, lag: Duration, complete: Micros) {
+        self.progress.lock().replace((lag, complete));
     }
 }
 
-impl endpoint::Topic for TopicSide {
-    fn publish(&self, lag: Duration, complete: Micros) {
-        if let Role::Capture(catalog) = &self.role {
-            catalog.progress.lock().replace((lag, complete));
-        }
-    }
-
+impl TopicReader for Partition {
     fn delay(&self, now: Micros) -> Duration {
         self.topic.cached().state.map(|state| state.delay(now)).unwrap_or_default()
     }
@@ -130,15 +130,12 @@ impl endpoint::Topic for TopicSide {
     }
 
     fn join(&self) -> Result<watch::Receiver<Assignment>> {
-        let Role::Applier(partition) = &self.role else {
-            return Err(Error::bug("cannot join a consumer group as a capture"));
-        };
         let mut joined = self.topic.group.lock();
         let group = match &mut *joined {
             Some(group) => group,
             none => none.insert(Group::join(&self.topic)?),
         };
-        Ok(group.assignment(partition.index))
+        Ok(group.assignment(self.index))
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {

@@ -4,16 +4,18 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Endpoint, PipelineOptions, Settings, Side, SourceTraits};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Backend, Layout, Slice, is_loopback};
+use driftless_core::model::{Layout, Slice, is_loopback};
 use driftless_core::yaml::{Secret, Section};
 use serde_json::Value;
 
 use crate::client::Connection;
+use crate::endpoint;
 use crate::format::Format;
 use crate::topic::{Options, Topic};
-use crate::{BACKEND, endpoint};
 
 /// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
 const MAX_PARTITIONS: i64 = 64;
@@ -139,8 +141,8 @@ fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
 }
 
 impl Settings for KafkaSettings {
-    fn backend(&self) -> Backend {
-        BACKEND
+    fn registration(&self) -> &'static Registration {
+        &crate::REGISTRATION
     }
 
     fn layout(&self) -> Layout {
@@ -185,7 +187,11 @@ impl Settings for KafkaSettings {
         Vec::new()
     }
 
-    fn open(&self, pipeline: &PipelineOptions<'_>, side: Side) -> Result<Endpoint> {
-        endpoint::open(self, pipeline, side)
+    fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+        endpoint::source(self, pipeline)
+    }
+
+    fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+        endpoint::sink(self, pipeline)
     }
 }

@@ -200,9 +200,6 @@ impl KafkaSink {
 }
 
 impl Sink for KafkaSink {
-    // This sink needs no heartbeats. A commit is slow only if the brokers are down, and then no standby can take over.
-    driftless_core::without!(attach_source, heartbeat, settle);
-
     fn limits(&self) -> Limits {
         let bytes = (self.memory / 8).clamp(64 << 10, MAX_BYTES);
         Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }

@@ -207,8 +207,6 @@ impl PostgresSource {
 }
 
 impl Source for PostgresSource {
-    driftless_core::without!(keep);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(self.ask_head())
     }

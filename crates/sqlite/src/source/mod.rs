@@ -279,8 +279,6 @@ fn pin_without_log(reader: &Reader, shared: &Shared) -> Result<Checkpoint> {
 }
 
 impl Source for SqliteSource {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
         let without_log = self.options.events_off;

@@ -77,8 +77,6 @@ impl Conversion {
 
 /// The rows passed to these methods are already converted, by [`Conversion::edit`].
 impl Converter for Conversion {
-    driftless_core::without!(identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(match (self.left_out(row)?, skipped(row)) {
             (Some(why), _) => Verdict::LeaveOut(why),

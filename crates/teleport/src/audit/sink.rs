@@ -1,7 +1,4 @@
-//! Wraps the destination of an audit pipeline. The wrapper writes converted events, and protects the events that only
-//! the destination has.
-//!
-//! If you add a method to [`Sink`], [`Writer`] or [`Store`], forward it here.
+//! Adapts the destination of an audit pipeline to converted rows, whose keys are pairs.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -11,24 +8,18 @@ use driftless_core::model::{
 };
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
-use driftless_core::store::{Range, Stamp, Store};
+use driftless_core::store::{Range, Store};
 
 use super::conversion::split;
-
-/// A made-up table name. The wrapped store reports all rows of the destination as rows of this table. The engine
-/// removes extra rows only from tables that the source has too, so it never removes an event. The engine can still see
-/// whether the destination holds data.
-const OWN_TABLE: &str = "its audit log";
 
 /// Returns a sink that takes converted rows, and writes them into `table`.
 pub fn sink(inner: Arc<dyn Sink>, table: &Arc<Table>) -> Arc<dyn Sink> {
     Arc::new(EventSink { inner, table: Arc::clone(table) })
 }
 
-/// Wraps the destination's store, so that the engine never removes events that only the destination has. `table` is the
-/// destination's table, or `None` if rows are not converted.
-pub fn store(inner: Arc<dyn Store>, table: Option<&Arc<Table>>) -> Arc<dyn Store> {
-    Arc::new(EventStore { inner, table: table.cloned() })
+/// Returns a store that looks up converted rows in `table`.
+pub fn store(inner: Arc<dyn Store>, table: &Arc<Table>) -> Arc<dyn Store> {
+    Arc::new(EventStore { inner, table: Arc::clone(table) })
 }
 
 struct EventSink {
@@ -44,9 +35,10 @@ impl EventSink {
     }
 }
 
+#[deny(clippy::missing_trait_methods)] // A default method would hide that of the sink.
 impl Sink for EventSink {
-    // The sink cannot read the rows of another backend.
-    driftless_core::without!(attach_source);
+    /// Does nothing: the sink cannot read the rows of another backend.
+    fn attach_source(&self, _: &Arc<dyn Store>) {}
 
     fn limits(&self) -> Limits {
         self.inner.limits()
@@ -129,49 +121,32 @@ impl Writer for EventWriter {
 
 struct EventStore {
     inner: Arc<dyn Store>,
-    /// The destination's table, if rows are converted.
-    table: Option<Arc<Table>>,
-}
-
-fn renamed(range: Range) -> Range {
-    Range { table: Arc::new(Table { name: OWN_TABLE.to_owned(), shape: range.table.shape.clone() }), ..range }
+    table: Arc<Table>,
 }
 
 impl Store for EventStore {
-    // The engine never reads a frozen view of a sink.
-    driftless_core::without!(frozen);
-
-    fn begin(&self) -> Fut<'_, ()> {
-        self.inner.begin()
-    }
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         self.inner.tables()
     }
 
-    fn stamp(&self, table: &Table) -> Option<Stamp> {
-        self.inner.stamp(table)
-    }
-
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
-        Box::pin(async move { Ok(self.inner.ranges(count).await?.into_iter().map(renamed).collect()) })
+        self.inner.ranges(count)
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async move { self.inner.range(name).await.map(renamed) })
+        self.inner.range(name)
     }
 
     fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
         self.inner.scan(range, after, batch, fill_bytes)
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
-        let Some(own) = &self.table else { return self.inner.get(table, keys, batch) };
+    fn get<'a>(&'a self, _: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut pairs: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
             keys.iter().for_each(|pair| pairs.entry(split(pair).0).or_default().push(pair));
             let wanted: Vec<&[u8]> = pairs.keys().copied().filter(|key| !key.is_empty()).collect();
-            let found = self.inner.get(own, &wanted, Batch::unpooled()).await?;
+            let found = self.inner.get(&self.table, &wanted, Batch::unpooled()).await?;
             for row in found.rows() {
                 let table = batch.table(row.table);
                 for pair in pairs.get(row.key).into_iter().flatten() {
@@ -180,9 +155,5 @@ impl Store for EventStore {
             }
             Ok(batch)
         })
-    }
-
-    fn visible(&self) -> Fut<'_, ()> {
-        self.inner.visible()
     }
 }

@@ -1,7 +1,7 @@
 //! Decides which items of a source reach a sink, under which keys and with which values.
 //!
 //! A filter turns one store into another: the *image* of the source. Some items are missing in it, some have other
-//! keys, and some have other values. The filter is applied where the source is read ([`wrappers`]), so the engine sees
+//! keys, and some have other values. The filter is applied where the source is read ([`transforms()`]), so the engine sees
 //! the image as if it were the source. Nothing that is left out or masked ever reaches a lane, a comparison or a log.
 //!
 //! The engine sees the sink through the same filter. If the filter could never have copied an item of the sink, that
@@ -13,7 +13,7 @@
 //! If several rules match a key, the longest prefix wins. `exclude` wins over classes. An `include` prefix wins over a
 //! class only if the prefix covers all of the key's bytes that determine the class.
 //!
-//! All of this is pure, except [`wrappers`].
+//! All of this is pure, except [`transforms()`].
 
 pub mod classes;
 mod image;
@@ -22,7 +22,7 @@ mod prefixes;
 mod ranges;
 mod rename;
 pub mod rules;
-mod wrappers;
+mod transforms;
 
 use classes::Class;
 use driftless_core::error::{Error, Result};
@@ -30,7 +30,7 @@ use json::NotJson;
 use prefixes::Prefixes;
 use rename::Renaming;
 use rules::{NEVER, Profile, Rules, Substitute};
-pub use wrappers::StreamFilter;
+pub use transforms::transforms;
 
 /// The rules of a stream, prepared for fast decisions.
 #[derive(Debug)]

@@ -56,8 +56,6 @@ impl BenchSource {
 }
 
 impl Source for BenchSource {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
     }
@@ -120,8 +118,6 @@ impl Tail for BenchTail {
 
 /// An empty store: this source delivers all rows through its tail.
 impl Store for BenchSource {
-    driftless_core::without!(begin, stamp, visible, frozen);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }
@@ -181,7 +177,9 @@ impl BenchSink {
 }
 
 impl Sink for BenchSink {
-    driftless_core::without!(attach_source, heartbeat, prepare, preflight, lost, settle, forget);
+    fn forget<'a>(&'a self, _: &'a StreamId, _: &'a StreamRecord) -> Fut<'a, ()> {
+        Box::pin(async { Err(driftless_core::error::Error::bug("cannot forget a stream: a benchmark never does")) })
+    }
 
     fn limits(&self) -> Limits {
         self.0.limits

@@ -14,8 +14,6 @@ pub fn converter() -> Box<dyn Converter> {
 struct Same;
 
 impl Converter for Same {
-    driftless_core::without!(left_out, expires, identity_key, identity, heartbeats, parse_heartbeat);
-
     fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
         Ok(Verdict::AsIs)
     }

@@ -321,8 +321,6 @@ fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, writ
 }
 
 impl Sink for MemorySink {
-    driftless_core::without!(attach_source, preflight, lost, settle);
-
     fn limits(&self) -> Limits {
         self.lock().limits
     }

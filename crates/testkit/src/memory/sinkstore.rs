@@ -43,8 +43,6 @@ impl Reader {
 }
 
 impl Store for Reader {
-    driftless_core::without!(begin, stamp, visible, frozen);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async move { Ok(self.all()) })
     }

@@ -19,8 +19,6 @@ use crate::memory::tail::MemoryTail;
 use crate::memory::world::{Data, State, transaction};
 
 impl Source for World {
-    driftless_core::without!(repin, kept, keep, problem, is_near_limit);
-
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
             pass(&self.state, |state| &mut state.faults, Site::Head).await?;

@@ -66,8 +66,6 @@ pub(super) fn page<'r>(
 }
 
 impl Store for Reader {
-    driftless_core::without!(begin, stamp);
-
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async move { Ok(self.world.tables.to_vec()) })
     }

@@ -50,7 +50,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
     let route = Route::open(&capture, &capture.pipelines[0]).unwrap();
     let (stream, owner, scope) = (route.stream.clone(), Owner("rates".into()), route.scope.clone());
     let claim = Claim { stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
-    let (_, mut writer) = route.sink.sink.as_ref().unwrap().claim(&claim).await.unwrap();
+    let (_, mut writer) = route.sink.sink.claim(&claim).await.unwrap();
     let upto = [(StreamMark::Settled(1).id(), Position::End)].into_iter().collect();
     writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
     writer
@@ -78,7 +78,7 @@ impl Filled {
         let mut writer = claim(&topic, format).await;
         let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
         for pipeline in &applier.pipelines {
-            let source = Route::open(&applier, pipeline).unwrap().source.source.unwrap();
+            let source = Route::open(&applier, pipeline).unwrap().source.source;
             pinned.push((source.pin().await.unwrap(), source));
         }
         write(writer.as_mut(), commits).await;

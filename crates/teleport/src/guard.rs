@@ -13,24 +13,47 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use driftless_core::convert::{Converter, Heartbeat};
+use driftless_core::convert::{AUTH_SERVERS, Codec, Converter};
+use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{
-    Batch, Checkpoint, Micros, Op, PartitionId, Position, Promotion, Slice, StreamId, StreamMark, StreamRecord,
+    Batch, Checkpoint, Item, Micros, Op, PartitionId, Position, Promotion, Slice, StreamId, StreamMark, StreamRecord,
+    time,
 };
 use driftless_core::pages::Pages;
-use driftless_core::source::{AskPromotion, Fut};
+use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::clock::Clock;
-use crate::flow::ended_partitions::Step;
 
 /// LIMIT: bytes of a page. A heartbeat has about 500 bytes, and a cluster has a few auth servers.
 const PAGE_BYTES: usize = 4 << 10;
 
 /// How long a heartbeat of a Teleport auth server is valid.
 const VALID: Micros = 10 * 60 * 1_000_000;
+
+/// The heartbeat that a running Teleport server writes into its backend every few minutes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Heartbeat {
+    /// The server's id.
+    server: String,
+    /// The host on which the server runs; may be empty.
+    host: String,
+    /// When the heartbeat expires. Each heartbeat expires later than the previous one of the same server.
+    until: Micros,
+}
+
+/// Reads an auth server's heartbeat from `item`. Prefers the expiry time in the item's JSON value, because a store may
+/// round the expiry time that it keeps for the item.
+fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
+    let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
+    let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
+    let declared = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let stored = || item.expires.and_then(|at| Micros::try_from(at / 1_000).ok());
+    let until = declared.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
+    let host = resource["spec"]["hostname"].as_str().unwrap_or_default().to_owned();
+    Some(Heartbeat { server: server.to_owned(), host, until })
+}
 
 /// When the newest heartbeat of each server expires.
 type Heartbeats = BTreeMap<String, Micros>;
@@ -40,7 +63,7 @@ type Heartbeats = BTreeMap<String, Micros>;
 ///
 /// A server is alive if its heartbeat has not expired at `now`. A server with a slow clock may write heartbeats that
 /// look expired. So a server is also alive if its heartbeat in `there` is newer than its heartbeat in `before`.
-pub fn live<'h>(
+fn live<'h>(
     there: &'h [Heartbeat],
     before: Option<&Heartbeats>,
     source: &Heartbeats,
@@ -76,81 +99,50 @@ impl KnownHeartbeats {
     }
 }
 
-/// Functions that read the mark of `promote` from each side.
-pub struct AskPromotions {
-    /// Reads the mark of the destination.
-    pub sink: AskPromotion,
-    /// Reads the mark of the source, which may have been promoted earlier. `None` if the source is a past state from a
-    /// journal.
-    pub source: Option<AskPromotion>,
+/// The items of one side. The store has no filter, because a filter may leave out heartbeats.
+pub struct ClusterStore {
+    /// Reads the rows.
+    pub store: Arc<dyn Store>,
+    /// Decodes them.
+    pub codec: Arc<dyn Codec>,
+}
+
+/// What a [`ClusterGuard`] reads.
+pub struct Watched {
+    /// The stream that writes to the destination.
+    pub stream: StreamId,
+    /// The destination, for its promotion record.
+    pub sink: SinkEndpoint,
+    /// The source, opened as a destination, if it can have a promotion record.
+    pub source: Option<SinkEndpoint>,
+    /// The destination's items; `None` if it holds no cluster, or if auth servers may use it meanwhile.
+    pub sink_items: Option<ClusterStore>,
+    /// The source's items; `None` without `sink_items`, and for a past state from a journal.
+    pub source_items: Option<ClusterStore>,
+    /// The keys that the stream copies; `None` if it copies all keys.
+    pub slice: Option<Slice>,
+    /// How long the source may take to return its heartbeats, or its promotion record.
+    pub source_timeout: Duration,
 }
 
 /// Detects a running cluster on the destination of one stream.
-pub struct Guard {
-    stream: StreamId,
-    converter: Arc<dyn Converter>,
-    promotions: AskPromotions,
-    /// The prefix of the heartbeats; `None` if the layout has none.
-    prefix: Option<&'static [u8]>,
-    /// The keys that the stream copies; `None` if it copies all keys.
-    slice: Option<Slice>,
-    source: Option<Arc<dyn Store>>,
-    sink: Arc<dyn Store>,
-    clock: Arc<dyn Clock>,
+pub struct ClusterGuard {
+    watched: Watched,
+    /// Decodes the rows that the stream copies.
+    source_codec: Arc<dyn Codec>,
     seen: Mutex<KnownHeartbeats>,
-    /// How long the source may take to return its heartbeats, or its promotion record.
-    source_timeout: Duration,
+    /// The destination's key range, as the last successful check has found it.
+    range: Mutex<OnceLock<Range>>,
 }
 
-impl Guard {
-    /// Creates a guard. It reads both stores without the stream's filter, which may leave out heartbeats. `source` is
-    /// `None` if the stream copies a past state from a journal.
-    pub fn new(
-        stream: StreamId,
-        converter: Arc<dyn Converter>,
-        promotions: AskPromotions,
-        source: Option<Arc<dyn Store>>,
-        sink: Arc<dyn Store>,
-        clock: Arc<dyn Clock>,
-        source_timeout: Duration,
-    ) -> Self {
-        let prefix = converter.heartbeats();
-        Self {
-            stream,
-            converter,
-            promotions,
-            prefix,
-            slice: None,
-            source,
-            sink,
-            clock,
-            seen: Mutex::default(),
-            source_timeout,
-        }
-    }
-
-    /// Makes the guard check only for promotions, not for auth servers that run on the destination.
-    pub fn without_heartbeats(self) -> Self {
-        Self { prefix: None, ..self }
-    }
-
-    /// Tells the guard that this stream copies only the heartbeats in `slice`. Other streams copy the rest.
-    pub fn within(self, slice: Option<Slice>) -> Self {
-        Self { slice, ..self }
-    }
-
-    /// Checks the destination before anything is written. `record` is the destination's record of the stream.
-    ///
-    /// # Errors
-    /// Live, if a cluster runs on the destination. Transient, if the guard needs the source's heartbeats to decide, and
-    /// the source does not answer.
-    pub async fn admit(&self, record: Option<&StreamRecord>) -> Result<()> {
-        self.recall(record);
-        self.check(&OnceLock::new()).await
+impl ClusterGuard {
+    /// Creates a guard. `source_codec` decodes the rows that the stream copies.
+    pub fn new(watched: Watched, source_codec: Arc<dyn Codec>) -> Self {
+        Self { watched, source_codec, seen: Mutex::default(), range: Mutex::default() }
     }
 
     /// Loads the source's heartbeats that earlier sessions have saved in the stream's record.
-    pub fn recall(&self, record: Option<&StreamRecord>) {
+    fn recall(&self, record: Option<&StreamRecord>) {
         let mut seen = self.seen();
         let lanes = record.iter().flat_map(|record| &record.lanes);
         for (mark, position) in lanes.flat_map(|lane| lane.checkpoint.marks()) {
@@ -169,13 +161,10 @@ impl Guard {
     /// # Errors
     /// When the destination does not answer.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        let Some(there) = (self.promotions.sink)().await?.filter(Promotion::is_live) else { return Ok(None) };
-        if let Some(source) = &self.promotions.source {
-            let here = tokio::select! {
-                here = source() => here,
-                () = self.clock.sleep(self.source_timeout) => Ok(None),
-            };
-            if here.is_ok_and(|here| here.is_some_and(|here| here.supersedes(&there))) {
+        let Some(there) = self.watched.sink.promotion().await?.filter(Promotion::is_live) else { return Ok(None) };
+        if let Some(source) = &self.watched.source {
+            let here = tokio::time::timeout(self.watched.source_timeout, source.promotion()).await;
+            if matches!(here, Ok(Ok(Some(here))) if here.supersedes(&there)) {
                 return Ok(None);
             }
         }
@@ -188,9 +177,8 @@ impl Guard {
     /// # Errors
     /// When the source does not answer.
     pub async fn source_servers(&self) -> Result<Vec<String>> {
-        let Some(source) = &self.source else { return Ok(Vec::new()) };
-        let now = self.clock.wall();
-        let heartbeats = self.read(source.as_ref(), &OnceLock::new(), false).await?;
+        let now = wall_clock();
+        let heartbeats = read(self.watched.source_items.as_ref(), &OnceLock::new()).await?;
         let alive = heartbeats.iter().filter(|heartbeat| heartbeat.until > now);
         Ok(alive
             .map(|heartbeat| format!("{}, alive at {}", name(heartbeat), time(now.min(heartbeat.until - VALID))))
@@ -203,8 +191,8 @@ impl Guard {
     /// # Errors
     /// When the destination does not answer.
     pub async fn last_heartbeat(&self) -> Result<Option<Micros>> {
-        let heartbeats = self.read(self.sink.as_ref(), &OnceLock::new(), true).await?;
-        Ok(heartbeats.iter().map(|heartbeat| heartbeat.until - VALID).max().map(|at| at.min(self.clock.wall())))
+        let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
+        Ok(heartbeats.iter().map(|heartbeat| heartbeat.until - VALID).max().map(|at| at.min(wall_clock())))
     }
 
     /// Fails if the destination was promoted, and the source has no later promotion of the same cluster.
@@ -213,7 +201,7 @@ impl Guard {
     /// Live, if it was promoted.
     pub async fn refuse_promoted(&self) -> Result<()> {
         let Some(there) = self.promotion().await? else { return Ok(()) };
-        let (stream, at) = (&self.stream, time(there.at));
+        let (stream, at) = (&self.watched.stream, time(there.at));
         Err(Error::new(
             Fault::Live,
             format!(
@@ -224,47 +212,12 @@ impl Guard {
         ))
     }
 
-    /// Records the heartbeats in a batch from the source.
-    pub fn note(&self, batch: &Batch) {
-        let Some(prefix) = self.prefix else { return };
-        for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(prefix)) {
-            // Ignore a row that cannot be read: the lane that writes it reports the error.
-            if let Ok(Some(heartbeat)) = self.converter.parse_heartbeat(row, false) {
-                self.seen().learn(&heartbeat.server, heartbeat.until);
-            }
-        }
-    }
-
-    /// Returns a step for the lanes to commit, or `None` if there is nothing to do. The step saves new heartbeats as
-    /// marks in the checkpoints, and removes the marks of servers that stopped long ago. `routed` has the positions and
-    /// marks that the lanes have received so far.
-    pub fn unwritten(&self, routed: &Checkpoint) -> Option<Step> {
-        let mut seen = self.seen();
-        if !std::mem::take(&mut seen.unwritten) {
-            return None;
-        }
-        let newest = seen.source.values().max().copied().unwrap_or_default();
-        seen.source.retain(|_, until| *until + 2 * VALID > newest);
-        let is_gone = |name: &&PartitionId| match StreamMark::of(name) {
-            Some(StreamMark::Heartbeat(server)) => !seen.source.contains_key(server),
-            _ => false,
-        };
-        let forget: Vec<_> = routed.iter().map(|(name, _)| name).filter(is_gone).cloned().collect();
-        // Pad each time to sixteen digits, so that a later time is also a later position.
-        let marks = seen
-            .source
-            .iter()
-            .map(|(server, until)| (StreamMark::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
-        let upto: Vec<_> = marks.filter(|(name, until)| routed.get(name) < until).collect();
-        (!forget.is_empty() || !upto.is_empty()).then_some(Step { forget, upto })
-    }
-
     /// Fails if a cluster runs on the destination, or may run there. Reads the source only if the destination has a
     /// live heartbeat that the guard has not seen at the source.
-    async fn check(&self, range: &OnceLock<Range>) -> Result<()> {
+    async fn refuse_live(&self, range: &OnceLock<Range>) -> Result<()> {
         self.refuse_promoted().await?;
-        let there = self.read(self.sink.as_ref(), range, true).await?;
-        let now = self.clock.wall();
+        let there = read(self.watched.sink_items.as_ref(), range).await?;
+        let now = wall_clock();
         let suspect = || {
             let seen = self.seen();
             live(&there, seen.before.as_ref(), &seen.source, now).cloned()
@@ -289,53 +242,22 @@ impl Guard {
 
     /// Returns whether this stream copies the heartbeats of the server that has written `heartbeat`.
     fn copies(&self, heartbeat: &Heartbeat) -> bool {
-        self.slice.is_none_or(|slice| {
-            slice.holds("", &[self.prefix.unwrap_or_default(), heartbeat.server.as_bytes()].concat())
-        })
+        self.watched.slice.is_none_or(|slice| slice.holds("", &[AUTH_SERVERS, heartbeat.server.as_bytes()].concat()))
     }
 
     /// Reads the heartbeats of Teleport's servers from the source, and records them.
     async fn ask_source(&self) -> Result<()> {
-        let Some(source) = &self.source else { return Ok(()) };
         let range = OnceLock::new();
-        let heartbeats = tokio::select! {
-            heartbeats = self.read(source.as_ref(), &range, false) => heartbeats?,
-            () = self.clock.sleep(self.source_timeout) => {
-                return Err(Error::transient("cannot read heartbeats: the source does not answer"));
-            }
-        };
+        let silent = |_| Error::transient("cannot read heartbeats: the source does not answer");
+        let heartbeats = read(self.watched.source_items.as_ref(), &range);
+        let heartbeats = tokio::time::timeout(self.watched.source_timeout, heartbeats).await.map_err(silent)??;
         let mut seen = self.seen();
         heartbeats.iter().for_each(|heartbeat| seen.learn(&heartbeat.server, heartbeat.until));
         Ok(())
     }
 
-    /// Reads the heartbeats in a store. `range` caches the store's key range between calls.
-    async fn read(&self, store: &dyn Store, range: &OnceLock<Range>, from_sink: bool) -> Result<Vec<Heartbeat>> {
-        let Some(prefix) = self.prefix else { return Ok(Vec::new()) };
-        let range = match range.get() {
-            Some(range) => range,
-            None => match store.ranges(1).await?.into_iter().next() {
-                Some(whole) => range.get_or_init(|| whole),
-                // The destination does not exist yet.
-                None => return Ok(Vec::new()),
-            },
-        };
-        let mut heartbeats = Vec::new();
-        // In a key-value layout, a position in a range is a key.
-        let mut pages = Pages::starting_after(store, range, PAGE_BYTES, Position::at(prefix));
-        while let Some(page) = pages.next().await? {
-            for row in page.rows() {
-                if !row.key.starts_with(prefix) {
-                    return Ok(heartbeats);
-                }
-                heartbeats.extend(self.converter.parse_heartbeat(row, from_sink)?);
-            }
-        }
-        Ok(heartbeats)
-    }
-
     fn refusal(&self, heartbeat: &Heartbeat, now: Micros) -> Error {
-        let (stream, server) = (&self.stream, name(heartbeat));
+        let (stream, server) = (&self.watched.stream, name(heartbeat));
         let (seen, until) = (time(now.min(heartbeat.until - VALID)), time(heartbeat.until));
         Error::new(
             Fault::Live,
@@ -348,7 +270,7 @@ impl Guard {
     }
 
     fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {
-        let (stream, server, until) = (&self.stream, name(heartbeat), time(heartbeat.until));
+        let (stream, server, until) = (&self.watched.stream, name(heartbeat), time(heartbeat.until));
         Error::transient(format!(
             "cannot write to the destination of {stream}: auth server {server} may be running there, and driftless \
              cannot tell while the source does not answer; driftless writes nothing until the source answers or the \
@@ -370,53 +292,93 @@ fn name(heartbeat: &Heartbeat) -> String {
     }
 }
 
-/// Returns a time for messages, in whole seconds.
-pub fn time(at: Micros) -> String {
-    jiff::Timestamp::from_second(at.div_euclid(1_000_000)).map(|at| at.to_string()).unwrap_or_default()
-}
-
-/// Makes the guard check the destination every few seconds during a session.
-pub(crate) struct Watch {
-    guard: Option<Arc<Guard>>,
-    clock: Arc<dyn Clock>,
-    range: Arc<OnceLock<Range>>,
-    due: Duration,
-    check: Option<Fut<'static, ()>>,
-    every: Duration,
-}
-
-impl Watch {
-    /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
-    /// destination.
-    pub(crate) fn new(guard: Option<Arc<Guard>>, clock: Arc<dyn Clock>, every: Duration) -> Self {
-        let due = clock.now() + every;
-        Self { guard, clock, range: Arc::default(), due, check: None, every }
+impl Guard for ClusterGuard {
+    /// The error is transient if the guard needs the source's heartbeats to decide, and the source does not answer.
+    fn before_claim<'a>(&'a self, record: Option<&'a StreamRecord>) -> Fut<'a, ()> {
+        self.recall(record);
+        self.range.lock().take();
+        self.check()
     }
 
-    /// Waits until a check finds a running cluster on the destination, and returns that check's error. Cancel-safe.
-    pub(crate) async fn alarm(&mut self) -> Error {
-        let Some(guard) = &self.guard else { return std::future::pending().await };
-        loop {
-            let check = match &mut self.check {
-                Some(check) => check,
-                None => {
-                    self.clock.sleep(self.due.saturating_sub(self.clock.now())).await;
-                    let (guard, range) = (Arc::clone(guard), Arc::clone(&self.range));
-                    self.check.insert(Box::pin(async move { guard.check(&range).await }))
-                }
-            };
-            let checked = check.await;
-            self.check = None;
-            self.due = self.clock.now() + self.every;
-            match checked {
-                Err(error) if error.fault() == Fault::Live => return error,
-                // No alarm: a destination that does not answer accepts no writes either. Forget the range, because the
-                // table may be a new one when the destination answers again.
-                Err(_) => self.range = Arc::default(),
-                Ok(()) => {}
+    fn after_claim(&self) -> Fut<'_, ()> {
+        Box::pin(self.refuse_promoted())
+    }
+
+    fn check(&self) -> Fut<'_, ()> {
+        Box::pin(async {
+            // A failed check forgets the range, because the table may be a new one when the destination answers again.
+            let range = std::mem::take(&mut *self.range.lock());
+            self.refuse_live(&range).await?;
+            *self.range.lock() = range;
+            Ok(())
+        })
+    }
+
+    /// Records the heartbeats in a batch from the source.
+    fn note(&self, batch: &Batch) {
+        if self.watched.sink_items.is_none() {
+            return;
+        }
+        for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(AUTH_SERVERS)) {
+            // Ignore a row that cannot be read: the lane that writes it reports the error.
+            if let Ok(Some(heartbeat)) = self.source_codec.item(row).map(|item| heartbeat(row.key, &item)) {
+                self.seen().learn(&heartbeat.server, heartbeat.until);
             }
         }
     }
+
+    /// Returns a step for the lanes to commit, or `None` if there is nothing to do. The step saves new heartbeats as
+    /// marks in the checkpoints, and removes the marks of servers that stopped long ago. `routed` has the positions and
+    /// marks that the lanes have received so far.
+    fn unwritten(&self, routed: &Checkpoint) -> Option<CheckpointEdit> {
+        let mut seen = self.seen();
+        if !std::mem::take(&mut seen.unwritten) {
+            return None;
+        }
+        let newest = seen.source.values().max().copied().unwrap_or_default();
+        seen.source.retain(|_, until| *until + 2 * VALID > newest);
+        let is_gone = |name: &&PartitionId| match StreamMark::of(name) {
+            Some(StreamMark::Heartbeat(server)) => !seen.source.contains_key(server),
+            _ => false,
+        };
+        let forget: Vec<_> = routed.iter().map(|(name, _)| name).filter(is_gone).cloned().collect();
+        // Pad each time to sixteen digits, so that a later time is also a later position.
+        let marks = seen
+            .source
+            .iter()
+            .map(|(server, until)| (StreamMark::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
+        let upto: Vec<_> = marks.filter(|(name, until)| routed.get(name) < until).collect();
+        (!forget.is_empty() || !upto.is_empty()).then_some((forget, upto))
+    }
+}
+
+/// Reads the heartbeats in a store. `range` caches the store's key range between calls.
+async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<Vec<Heartbeat>> {
+    let Some(ClusterStore { store, codec }) = items else { return Ok(Vec::new()) };
+    let range = match range.get() {
+        Some(range) => range,
+        None => match store.ranges(1).await?.into_iter().next() {
+            Some(whole) => range.get_or_init(|| whole),
+            // The destination does not exist yet.
+            None => return Ok(Vec::new()),
+        },
+    };
+    let mut heartbeats = Vec::new();
+    // In a key-value layout, a position in a range is a key.
+    let mut pages = Pages::starting_after(&**store, range, PAGE_BYTES, Position::at(AUTH_SERVERS));
+    while let Some(page) = pages.next().await? {
+        for row in page.rows() {
+            if !row.key.starts_with(AUTH_SERVERS) {
+                return Ok(heartbeats);
+            }
+            heartbeats.extend(heartbeat(row.key, &codec.item(row)?));
+        }
+    }
+    Ok(heartbeats)
+}
+
+fn wall_clock() -> Micros {
+    jiff::Timestamp::now().as_microsecond()
 }
 
 #[cfg(test)]

@@ -1,0 +1,123 @@
+//! What an opened side can do besides moving rows. Every request fails if the server cannot be reached.
+
+use std::sync::Arc;
+
+use super::facts::Facts;
+use crate::convert::Largest;
+use crate::error::Result;
+use crate::model::{Finding, Table, Unseen};
+use crate::source::Fut;
+use crate::store::Store;
+
+/// Questions about a side. None of them changes anything.
+pub trait Inspect: Send + Sync {
+    /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the store
+    /// has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks that no
+    /// partition name in the journal begins with this text.
+    fn identity(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Checks this side, and returns its errors, warnings and notes.
+    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Lists the data that a comparison of rows does not check, such as a generated column or a table that is not
+    /// copied. If `count` is set, also checks that data separately where possible, which may take long.
+    fn unseen(&self, _count: bool) -> Fut<'_, Vec<Unseen>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Returns the facts to compare with the other side, such as clock, encoding and the views on `tables`.
+    fn facts<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
+        Box::pin(async { Ok(Facts::default()) })
+    }
+
+    /// Returns the table's full name and its replicas. `None` if the backend has no replicas, or if the table does not
+    /// exist yet.
+    fn replicas(&self) -> Fut<'_, Option<Replicas>> {
+        Box::pin(async { Ok(None) })
+    }
+}
+
+/// A source that keeps its log for a pipeline until it is told not to, as with a replication slot.
+pub trait Slot: Send + Sync {
+    /// Returns the name of a running stream that copies into this source, from the store whose [`Inspect::identity`] is
+    /// `place`.
+    fn inbound_stream<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>>;
+
+    /// Undoes what would harm the source while no process watches it. For example, a published table that has lost its
+    /// key cannot be updated.
+    fn leave(&self) -> Fut<'_, ()>;
+
+    /// Removes what driftless created at the source for this stream. Returns one sentence for each thing removed. If
+    /// driftless may not remove the slot, returns an error finding with the SQL statement to run. The error is transient
+    /// while the slot is in use.
+    fn remove(&self) -> Fut<'_, Vec<Finding>>;
+}
+
+/// A destination that is a database: it must exist before any other request, and its tables may have any shape.
+pub trait Database: Send + Sync {
+    /// Whether the database exists.
+    fn exists(&self) -> Fut<'_, bool>;
+
+    /// Creates the database, unless it exists. If that is not allowed, the error says what the operator must do.
+    fn create(&self) -> Fut<'_, ()>;
+
+    /// Opens a store that reads exactly the raw `tables`, without contacting the source.
+    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>>;
+}
+
+/// Returns the write units that a destination charges for a key and a body in its own encoding.
+pub type WriteUnits = fn(&[u8], &[u8]) -> Result<u64>;
+
+/// A destination's limit on the size of an item.
+#[derive(Clone, Debug)]
+pub struct Capacity {
+    /// Describes the limit, for messages.
+    pub limit: &'static str,
+    /// The server's configured limit, as far as it is known. Ignores the backend's fixed limit.
+    pub largest: Largest,
+    /// Set if the destination charges for each write.
+    pub write_units: Option<WriteUnits>,
+}
+
+/// Whether two sides are replicas of each other, so that the backend itself copies every write from one to the other.
+///
+/// # Errors
+/// If one of the two cannot be reached.
+pub async fn are_mirrored(one: &dyn Inspect, other: &dyn Inspect) -> Result<bool> {
+    let Some(replicas) = one.replicas().await? else { return Ok(false) };
+    Ok(other.replicas().await?.is_some_and(|others| are_replicas(&replicas, &others)))
+}
+
+/// The full name of a table, and the full names of its replicas. The backend itself copies every write to all of them.
+pub type Replicas = (String, Vec<String>);
+
+/// Whether two tables are replicas of each other. It is enough if either table lists the other, because a new replica
+/// takes a while to appear in all lists.
+fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> bool {
+    its_others.contains(other) || others.contains(one)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sides_are_replicas_if_either_lists_the_other() {
+        let place = |own: &str, others: &[&str]| -> Replicas {
+            (own.to_owned(), others.iter().map(|&other| other.to_owned()).collect())
+        };
+        for (source, sink, alike) in [
+            (place("here", &["there"]), place("there", &["here"]), true),
+            (place("here", &["there"]), place("there", &[]), true),
+            (place("here", &[]), place("there", &["here"]), true),
+            (place("here", &["there"]), place("elsewhere", &[]), false),
+            (place("here", &[]), place("there", &[]), false),
+        ] {
+            assert_eq!(are_replicas(&source, &sink), alike, "{source:?} {sink:?}");
+        }
+    }
+}

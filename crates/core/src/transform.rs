@@ -1,0 +1,195 @@
+//! The one hook that changes what the engine reads: it leaves out, renames or rewrites rows.
+//!
+//! Filters, the conversion of audit events and the slices of a topic are [`Transform`]s. [`Transformed`] applies one to
+//! a source or a store, so that the tail, a scan and a lookup all show the same rows.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::model::{Batch, Checkpoint, Edit, Position, Slice, Table};
+use crate::pool::Pool;
+use crate::source::{Fut, Source, Tail};
+use crate::store::{Range, Stamp, Store};
+
+/// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Edits rows on their way to the engine. The result for a row must not depend on earlier rows.
+pub trait Transform: Send + Sync {
+    /// Edits the rows of a scan or a lookup, with [`Batch::edit`].
+    fn rows(&self, batch: &mut Batch) -> Result<()>;
+
+    /// Edits a batch of the tail.
+    fn changes(&self, batch: &mut Batch) -> Result<()> {
+        self.rows(batch)
+    }
+
+    /// Returns the key under which the store has the row that the engine knows as `key`; `None` if no row gets that key.
+    fn stored_key<'k>(&self, _table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+        Some(key.into())
+    }
+
+    /// Fails if the rows of `table` cannot be edited.
+    fn check_table(&self, _table: &Table) -> Result<()> {
+        Ok(())
+    }
+
+    /// Divides `store` into ranges, like [`Store::ranges`].
+    fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {
+        store.ranges(count)
+    }
+
+    /// Whether the keys of left-out rows are secret. Then no page ends at one, because the sink stores that position.
+    fn hides_keys(&self) -> bool {
+        false
+    }
+}
+
+/// A source, a tail or a store whose rows pass through a [`Transform`].
+pub struct Transformed<T> {
+    inner: T,
+    transform: Arc<dyn Transform>,
+}
+
+impl<T> Transformed<T> {
+    /// Applies `transform` to everything that is read from `inner`.
+    pub fn new(inner: T, transform: &Arc<dyn Transform>) -> Self {
+        Self { inner, transform: Arc::clone(transform) }
+    }
+}
+
+#[deny(clippy::missing_trait_methods)] // A default method would hide that of the source.
+impl Source for Transformed<Arc<dyn Source>> {
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        self.inner.head()
+    }
+
+    fn pin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.pin()
+    }
+
+    fn repin(&self) -> Fut<'_, Checkpoint> {
+        self.inner.repin()
+    }
+
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        self.inner.kept()
+    }
+
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+        self.inner.keep(from)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.inner.problem()
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.inner.is_near_limit()
+    }
+
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            let tail = self.inner.tail(from, pool).await?;
+            Ok(Box::new(Transformed::new(tail, &self.transform)) as Box<dyn Tail>)
+        })
+    }
+}
+
+impl Tail for Transformed<Box<dyn Tail>> {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        Box::pin(async {
+            let mut batch = self.inner.next().await?;
+            // Do not await after this point: a batch that was received would be lost if this future were dropped.
+            self.transform.changes(&mut batch)?;
+            Ok(batch)
+        })
+    }
+
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+        self.inner.release(upto)
+    }
+}
+
+#[deny(clippy::missing_trait_methods)] // A default method would hide that of the store.
+impl Store for Transformed<Arc<dyn Store>> {
+    fn begin(&self) -> Fut<'_, ()> {
+        self.inner.begin()
+    }
+
+    fn stamp(&self, table: &Table) -> Option<Stamp> {
+        self.inner.stamp(table)
+    }
+
+    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+        self.inner.range(name)
+    }
+
+    fn visible(&self) -> Fut<'_, ()> {
+        self.inner.visible()
+    }
+
+    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+        Box::pin(async {
+            let tables = self.inner.tables().await?;
+            tables.iter().try_for_each(|table| self.transform.check_table(table))?;
+            Ok(tables)
+        })
+    }
+
+    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+        self.transform.ranges(&*self.inner, count)
+    }
+
+    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
+            loop {
+                page = self.inner.scan(range, &at, page, fill).await?;
+                self.transform.rows(&mut page)?;
+                let behind = page.forget_left_out();
+                at = page.upto().clone();
+                if at == Position::End || !self.transform.hides_keys() {
+                    return Ok(page);
+                }
+                if !page.is_empty() {
+                    page.end_with_last_change(behind);
+                    return Ok(page);
+                }
+                page.unmark();
+                fill = fill.max(PAGE_BYTES);
+            }
+        })
+    }
+
+    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let stored: Vec<_> = keys.iter().filter_map(|key| self.transform.stored_key(table, key)).collect();
+            let stored: Vec<&[u8]> = stored.iter().map(AsRef::as_ref).collect();
+            let mut rows = self.inner.get(table, &stored, batch).await?;
+            self.transform.rows(&mut rows)?;
+            rows.forget_left_out();
+            Ok(rows)
+        })
+    }
+
+    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+        Box::pin(async {
+            let frozen = self.inner.frozen().await?;
+            Ok(frozen.map(|inner| Box::new(Self::new(Arc::from(inner), &self.transform)) as Box<dyn Store>))
+        })
+    }
+}
+
+/// Shows only the keys of one slice. Other streams write the other keys, so this stream must neither treat them as
+/// foreign data nor remove them.
+impl Transform for Slice {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        batch.edit(|row, _| Ok(if self.holds(&row.table.name, row.key) { Edit::Keep } else { Edit::LeaveOut }))
+    }
+
+    fn stored_key<'k>(&self, table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+        self.holds(&table.name, key).then_some(key.into())
+    }
+}

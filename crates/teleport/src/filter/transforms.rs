@@ -1,0 +1,127 @@
+//! The [`Transform`]s that show the engine only the image: the source as the filter changes it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use driftless_core::convert::Bodies;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Edit, Table};
+use driftless_core::source::{Fut, Source};
+use driftless_core::store::{Range, Store};
+use driftless_core::telemetry;
+use driftless_core::transform::Transform;
+use parking_lot::Mutex;
+
+use super::image::{FAMILIES, Image, Pass};
+use super::rules::Rules;
+use super::{Filter, Reason, Verdict, ranges};
+
+/// Returns the transforms of one stream: for its source, and for its sink's store. `source` and `sink` read and change
+/// the bodies of the two backends.
+///
+/// # Errors
+/// Config, if the rules contradict each other.
+pub fn transforms(
+    stream: &str,
+    rules: &Rules,
+    source: Arc<dyn Bodies>,
+    sink: Arc<dyn Bodies>,
+) -> Result<[Arc<dyn Transform>; 2]> {
+    let image = Arc::new(Image { filter: Filter::new(rules)?, has_rules: !rules.is_empty(), source, sink });
+    let source = SourceFilter { stream: stream.to_owned(), image: Arc::clone(&image), logged: Mutex::default() };
+    Ok([Arc::new(source), Arc::new(SinkFilter(image))])
+}
+
+struct SourceFilter {
+    stream: String,
+    image: Arc<Image>,
+    logged: Mutex<BTreeSet<String>>,
+}
+
+impl SourceFilter {
+    /// Filters a batch of the source. `from_tail` is false if the batch comes from a store.
+    fn filter_source(&self, batch: &mut Batch, from_tail: bool) -> Result<()> {
+        if self.image.passes(batch) {
+            return Ok(());
+        }
+        let mut pass = Pass::default();
+        let done = batch.edit(|row, draft| self.image.of(row, from_tail, draft, &mut pass));
+        self.report(&pass);
+        done
+    }
+
+    fn report(&self, pass: &Pass) {
+        let stream = &self.stream;
+        for (why, count) in &pass.counts {
+            telemetry::left_out(stream, why.name(), *count);
+        }
+        let unreadable = pass.counts.iter().any(|(why, _)| *why == Reason::NotJson);
+        if !unreadable && pass.families.is_empty() {
+            return;
+        }
+        let mut logged = self.logged.lock();
+        if unreadable && logged.insert(String::new()) {
+            telemetry::not_json(stream);
+        }
+        for family in &pass.families {
+            if logged.len() <= FAMILIES && logged.insert(family.clone()) {
+                telemetry::unknown_family(stream, family);
+            }
+        }
+    }
+}
+
+impl Transform for SourceFilter {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        self.filter_source(batch, false)
+    }
+
+    fn changes(&self, batch: &mut Batch) -> Result<()> {
+        self.filter_source(batch, true)
+    }
+
+    fn stored_key<'k>(&self, _: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+        let renaming = &self.image.filter.renaming;
+        if renaming.is_empty() {
+            return Some(key.into());
+        }
+        Some(renaming.reverse(key, &mut Vec::new())?.to_vec().into())
+    }
+
+    fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {
+        Box::pin(async move {
+            let ranges = store.ranges(count).await?;
+            if !self.image.has_rules {
+                return Ok(ranges);
+            }
+            let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
+            let may_show = |key: &[u8]| !matches!(self.image.filter.verdict(key), Verdict::Leave(_));
+            let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
+                return store.ranges(1).await;
+            };
+            let mut ranges = Vec::with_capacity(names.len());
+            for name in &names {
+                ranges.push(store.range(name).await?);
+            }
+            Ok(ranges)
+        })
+    }
+
+    fn hides_keys(&self) -> bool {
+        true
+    }
+}
+
+/// Hides the sink's rows that the filter would never copy there.
+struct SinkFilter(Arc<Image>);
+
+impl Transform for SinkFilter {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        if self.0.passes(batch) {
+            return Ok(());
+        }
+        let mut pass = Pass::default();
+        batch.edit(|row, _| Ok(if self.0.holds(row, &mut pass)? { Edit::Keep } else { Edit::LeaveOut }))
+    }
+}
