@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use driftless_core::model::Micros;
-use driftless_engine::status::{State, Status};
+use driftless_engine::status::{Phase, Status};
 
 use crate::cli::progress::left;
-use crate::ops::view::has_been_consistent;
+use crate::ops::view::{has_been_consistent, is_source_silent};
 
 /// LIMIT: number of samples to keep: six hours.
 const SAMPLES: usize = 720;
@@ -64,12 +64,12 @@ impl History {
             self.events.push_front(Event { at: now, what });
             self.events.truncate(EVENTS);
         }
-        if self.since.0 == 0 || self.last.state != status.state {
+        if self.since.0 == 0 || self.last.phase != status.phase {
             self.since = (now, status.walk.ranges_done);
         }
         let (begun, changes, most) = &mut self.open_sample;
         *most = most.max(risk(&status, now).unwrap_or(f64::NAN));
-        if matches!(status.state, State::Snapshot | State::Gap) {
+        if matches!(status.phase, Phase::Snapshot | Phase::Gap) {
             // Do not count the rows of a first copy or a resync: they would dwarf the changes in the chart.
             *changes = status.changes;
         }
@@ -102,7 +102,7 @@ impl History {
         let done = walk.ranges_done.saturating_sub(begun);
         let elapsed = Duration::from_micros((now - since).max(0).unsigned_abs());
         let left = left(done, walk.ranges.saturating_sub(begun), elapsed)?;
-        (self.last.state == State::Snapshot).then_some(left.as_secs_f64())
+        (self.last.phase == Phase::Snapshot).then_some(left.as_secs_f64())
     }
 }
 
@@ -110,24 +110,27 @@ impl History {
 fn events(before: &Status, now: &Status) -> Vec<String> {
     let mut all = Vec::new();
     let mut add_if = |happened: bool, what: String| all.extend(happened.then_some(what));
-    let (is_silent, was_silent) = (!now.silence.is_zero(), !before.silence.is_zero());
+    let (is_silent, was_silent) = (is_source_silent(now), is_source_silent(before));
     add_if(
-        before.state == State::Standby && !matches!(now.state, State::Standby | State::Stopped),
+        before.phase == Phase::Standby && !matches!(now.phase, Phase::Standby | Phase::Stopped),
         "This process took the pipeline over.".to_owned(),
     );
     add_if(
-        before.state != State::Standby && now.state == State::Standby,
+        before.phase != Phase::Standby && now.phase == Phase::Standby,
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
     add_if(is_first && !before.is_settled && now.is_settled, "The copy is complete.".to_owned());
     add_if(now.gaps > before.gaps, "The copy lacked changes, so a resync began.".to_owned());
-    let is_followed = matches!(now.state, State::CatchingUp | State::Following);
-    add_if(before.state == State::Gap && is_followed, "The resync has ended.".to_owned());
+    let is_followed = matches!(now.phase, Phase::CatchingUp | Phase::Following);
+    add_if(before.phase == Phase::Gap && is_followed, "The resync has ended.".to_owned());
     let repaired = now.repaired.saturating_sub(before.repaired);
     add_if(repaired > 0 && before.is_settled, format!("{repaired} rows of the copy were corrected."));
     add_if(is_silent && !was_silent, "The source has stopped answering.".to_owned());
-    add_if(was_silent && !is_silent, format!("The source answers again, after {} s.", before.silence.as_secs()));
+    add_if(
+        was_silent && now.silence.is_zero(),
+        format!("The source answers again, after {} s.", before.silence.as_secs()),
+    );
     let refusal = now.refusal.as_deref().filter(|_| before.refusal.is_none());
     add_if(refusal.is_some(), format!("The destination refused a commit: {}.", refusal.unwrap_or_default()));
     all
@@ -144,7 +147,7 @@ mod tests {
             let late = if second == 9 { 7 } else { 1 };
             let complete = Some((second - late) * 1_000_000);
             let changes = second as u64 * 10;
-            let status = Status { state: State::Following, consistent: true, changes, complete, ..Status::default() };
+            let status = Status { phase: Phase::Following, consistent: true, changes, complete, ..Status::default() };
             history.note(status, second * 1_000_000);
         }
         assert_eq!(history.samples().collect::<Vec<_>>(), [&Sample { risk: 7.0, rate: 10.0 }]);
@@ -153,7 +156,7 @@ mod tests {
     #[test]
     fn outage_and_repair_are_events() {
         let mut history = History::default();
-        let fine = Status { state: State::Following, is_settled: true, ..Status::default() };
+        let fine = Status { phase: Phase::Following, is_settled: true, ..Status::default() };
         let away = Status { silence: Duration::from_secs(42), ..fine.clone() };
         let repaired = Status { repaired: 3, ..fine.clone() };
         for (second, status) in [fine, away, repaired].into_iter().enumerate() {
@@ -172,7 +175,7 @@ mod tests {
     #[test]
     fn time_left_follows_from_the_finished_ranges() {
         let mut history = History::default();
-        let mut status = Status { state: State::Snapshot, ..Status::default() };
+        let mut status = Status { phase: Phase::Snapshot, ..Status::default() };
         (status.walk.ranges, status.walk.ranges_done) = (4, 0);
         history.note(status.clone(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);

@@ -5,41 +5,33 @@
 //! pipeline that is not ready. Requests change nothing, and answers hold no secrets. Even so, the server listens on the
 //! loopback address by default.
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{self, Request};
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{Html, Response};
+use axum::routing::get;
+use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::telemetry;
 use driftless_engine::status::Shared;
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::history::History;
-use crate::cli::listen;
 use crate::cli::page::{PipelineInfo, page};
-use crate::ops::view::{View, Views, unready};
+use crate::ops::serve::serve;
+use crate::ops::view::{State, View, Views, unready};
 use crate::ops::wall_clock;
 
-/// LIMIT: open connections. Scrapers and probes need fewer.
-const MAX_CONNECTIONS: usize = 64;
-/// LIMIT: how long a client may take to send a request, and how long it may stay silent between two requests.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
-/// LIMIT: size of the head of a request in bytes. Browsers and scrapers send less than 4 KiB.
-const MAX_HEAD: usize = 16 << 10;
 
 /// The data that the server shows.
 pub struct Dashboard {
@@ -99,7 +91,7 @@ impl Dashboard {
         for (shared, budget) in &self.pipelines {
             let status = shared.get();
             let is_ready = unready(&status, *budget).is_none();
-            telemetry::pipeline(&status.name, status.state.word(), status.lag_changes, is_ready);
+            telemetry::pipeline(&status.name, &State::from(&status).to_string(), status.lag_changes, is_ready);
         }
         self.metrics.render()
     }
@@ -127,7 +119,7 @@ impl Server {
                 ErrorKind::AddrNotAvailable => {
                     (Fault::Transient, "this machine does not have that address; change `listen`".to_owned())
                 }
-                kind => (Fault::Config, format!("{kind}; change `listen`")),
+                _ => return Error::config(format!("cannot listen on {address}, which `listen` names")).because(error),
             };
             Error::new(fault, format!("cannot listen on {address}: {why}"))
         })?;
@@ -157,8 +149,11 @@ impl Server {
 
     /// Answers requests until `stop` is cancelled, and then closes all open connections.
     pub async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
-        let with = |stream| handle_connection(stream, Arc::clone(&dashboard));
-        let serving = listen::serve(&self.listener, "the status server", MAX_CONNECTIONS, stop, with);
+        let mut router = router(Arc::clone(&dashboard));
+        if self.address().is_some_and(|address| address.ip().is_loopback()) {
+            router = router.layer(middleware::map_request(refuse_other_hosts));
+        }
+        let serving = serve(|| self.listener.accept(), router, &stop);
         tokio::select! {
             () = serving => {}
             () = dashboard.record_history() => {}
@@ -166,67 +161,60 @@ impl Server {
     }
 }
 
-async fn handle_connection(stream: TcpStream, dashboard: Arc<Dashboard>) {
-    let service = service_fn(|request: Request<Incoming>| {
-        let answer = answer(&dashboard, request.method(), request.uri().path());
-        async move { Ok::<_, Infallible>(answer) }
-    });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(CLIENT_TIMEOUT)
-        .max_buf_size(MAX_HEAD)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
-    if let Err(error) = served {
-        tracing::debug!(%error, "a client of the status server went away");
-    }
-}
-
-fn answer(dashboard: &Dashboard, method: &Method, path: &str) -> Response<Full<Bytes>> {
-    const TEXT: &str = "text/plain; charset=utf-8";
-    if !matches!(*method, Method::GET | Method::HEAD) {
-        let mut response = content(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET and HEAD are allowed\n".into());
-        response.headers_mut().insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
-        return response;
-    }
-    match path {
-        "/livez" => content(StatusCode::OK, TEXT, "ok\n".into()),
-        "/readyz" => match dashboard.unready() {
-            lines if lines.is_empty() => content(StatusCode::OK, TEXT, "ok\n".into()),
-            lines => content(StatusCode::SERVICE_UNAVAILABLE, TEXT, lines.join("\n") + "\n"),
-        },
-        "/metrics" => content(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", dashboard.metrics()),
-        "/status.json" => {
-            let pipelines = dashboard.pipelines.iter().map(|(shared, _)| View::from(&shared.get())).collect();
-            let json = serde_json::to_string(&Views { pipelines }).expect("a view is plain data with text keys");
-            content(StatusCode::OK, "application/json", json + "\n")
+fn router(dashboard: Arc<Dashboard>) -> Router {
+    type Data = extract::State<Arc<Dashboard>>;
+    let ready = |data: Data| async move {
+        match data.unready() {
+            lines if lines.is_empty() => (StatusCode::OK, "ok\n".to_owned()),
+            lines => (StatusCode::SERVICE_UNAVAILABLE, lines.join("\n") + "\n"),
         }
-        "/" => content(StatusCode::OK, "text/html; charset=utf-8", dashboard.page()),
-        _ => content(StatusCode::NOT_FOUND, TEXT, "not found; try /metrics, /livez, /readyz or /status.json\n".into()),
-    }
+    };
+    let metrics = |data: Data| async move {
+        ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], data.metrics())
+    };
+    let status = |data: Data| async move {
+        Json(Views { pipelines: data.pipelines.iter().map(|(shared, _)| View::from(&shared.get())).collect() })
+    };
+    let uncached = |mut response: Response| async {
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    };
+    Router::new()
+        .route("/", get(|data: Data| async move { Html(data.page()) }))
+        .route("/livez", get("ok\n"))
+        .route("/readyz", get(ready))
+        .route("/metrics", get(metrics))
+        .route("/status.json", get(status))
+        .fallback((StatusCode::NOT_FOUND, "not found; try /metrics, /livez, /readyz or /status.json\n"))
+        .layer(middleware::map_response(uncached))
+        .with_state(dashboard)
 }
 
-fn content(status: StatusCode, kind: &'static str, text: String) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
-    headers.insert(CACHE_CONTROL, hyper::header::HeaderValue::from_static("no-store"));
-    response
+/// Refuses a request for any name but `localhost`. Otherwise a web site could point its own name at the loopback
+/// address, and read these pages through the operator's browser (DNS rebinding).
+async fn refuse_other_hosts(request: Request) -> Result<Request, (StatusCode, &'static str)> {
+    let Some(host) = request.headers().get(header::HOST) else { return Ok(request) };
+    let is_local = |host: &str| {
+        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
+    };
+    if Authority::try_from(host.as_bytes()).is_ok_and(|named| is_local(named.host())) {
+        return Ok(request);
+    }
+    Err((StatusCode::MISDIRECTED_REQUEST, "this server listens on loopback; ask for localhost, or change `listen`\n"))
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
 
-    use driftless_engine::status::State;
+    use driftless_engine::status::Phase;
 
     use super::*;
 
-    fn dashboard(state: State, consistent: bool) -> Arc<Dashboard> {
+    fn dashboard(state: Phase, consistent: bool) -> Arc<Dashboard> {
         let shared = Shared::new("cluster-state");
         shared.update(|status| {
-            status.state = state;
+            status.phase = state;
             status.consistent = consistent;
             status.lag = Some(Duration::ZERO);
             status.epoch = 3;
@@ -238,7 +226,7 @@ mod tests {
 
     fn get(address: SocketAddr, request: &str) -> String {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
-        write!(stream, "{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
+        write!(stream, "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         answer
@@ -260,15 +248,15 @@ mod tests {
     async fn each_endpoint_reports_a_consistent_pipeline() {
         let requests =
             &["GET /livez", "GET /readyz", "GET /status.json", "GET /metrics", "GET /x", "POST /metrics", "GET /"];
-        let answers = ask(dashboard(State::Following, true), requests).await;
+        let answers = ask(dashboard(Phase::Following, true), requests).await;
         for (answer, line) in answers.iter().zip(["200 OK", "200 OK", "200 OK", "200 OK", "404 Not", "405 Method"]) {
             assert!(answer.starts_with(&format!("HTTP/1.1 {line}")), "{answer}");
         }
         let page = &answers[6];
-        assert!(page.contains("text/html") && page.contains("cluster-state") && page.contains("up to date"), "{page}");
+        assert!(page.contains("text/html") && page.contains("cluster-state") && page.contains("following"), "{page}");
         let json = answers[2].split("\r\n\r\n").nth(1).unwrap();
         let views: Views = serde_json::from_str(json).unwrap();
-        assert_eq!((views.pipelines[0].state.as_str(), views.pipelines[0].epoch), ("following", 3));
+        assert_eq!((views.pipelines[0].state, views.pipelines[0].epoch), (State::Following, 3));
         let metrics = &answers[3];
         assert!(metrics.contains("driftless_state{stream=\"cluster-state\",state=\"following\"} 1"), "{metrics}");
         assert!(metrics.contains("driftless_state{stream=\"cluster-state\",state=\"gap\"} 0"), "{metrics}");
@@ -276,7 +264,7 @@ mod tests {
 
     #[tokio::test]
     async fn readyz_returns_503_and_names_the_gap() {
-        let answers = ask(dashboard(State::Gap, false), &["GET /readyz", "GET /livez"]).await;
+        let answers = ask(dashboard(Phase::Gap, false), &["GET /readyz", "GET /livez"]).await;
         assert!(answers[0].starts_with("HTTP/1.1 503"), "{}", answers[0]);
         assert!(answers[0].ends_with("\r\n\r\ncluster-state: resyncing after a gap\n"), "{}", answers[0]);
         assert!(answers[1].starts_with("HTTP/1.1 200"));

@@ -12,7 +12,7 @@ mod history;
 pub mod http;
 mod init;
 mod journal;
-mod listen;
+
 mod manual;
 mod page;
 mod past;

@@ -2,14 +2,16 @@
 //! without scripts, which the browser reloads every second. It changes nothing and holds no secret.
 
 use driftless_core::model::{Micros, time};
-use driftless_engine::status::{State, Status};
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{Phase, Status};
+use minijinja::{Environment, Value, context};
 
-use crate::cli::history::{Event, History, risk};
+use crate::cli::history::{History, risk};
 use crate::cli::print::number;
-use crate::cli::watch::state_label;
-use crate::ops::view::{View, has_been_consistent, reason};
+use crate::ops::reasons::Reasons;
+use crate::ops::view::{State, has_been_consistent, is_source_silent, reasons};
 
-/// The HTML template. Its placeholders are names in braces.
+/// The HTML template. It escapes every value.
 const PAGE: &str = include_str!("page.html");
 /// Width and height of a chart, in SVG units.
 const CHART: (f64, f64) = (600.0, 80.0);
@@ -27,7 +29,7 @@ pub struct PipelineInfo<'p> {
 }
 
 /// The summary at the top of the page.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(serde::Serialize)]
 struct Headline {
     /// The colour: `ok`, `warn` or `bad`.
     class: &'static str,
@@ -35,44 +37,42 @@ struct Headline {
     number: String,
     /// An explanation of `number`, and what the operator should do.
     sentence: String,
+    /// Whether to suggest `promote`.
+    may_promote: bool,
 }
 
 /// Returns the page.
 pub fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
-    let Headline { class, number, sentence } = headline(pipelines, now);
-    let sections: String = pipelines.iter().map(|shown| section(shown, now)).collect();
-    let values = [
-        ("{title}", format!("{number} at risk: driftless")),
-        ("{class}", class.to_owned()),
-        ("{number}", number),
-        ("{sentence}", sentence),
-        ("{version}", env!("CARGO_PKG_VERSION").to_owned()),
-        ("{time}", time(now)),
-        // Replace this placeholder last, because a pipeline's text may itself look like a placeholder.
-        ("{pipelines}", sections),
-    ];
-    values.iter().fold(PAGE.to_owned(), |page, (name, value)| page.replacen(name, value, 1))
+    let (headline, version) = (headline(pipelines, now), env!("CARGO_PKG_VERSION"));
+    let pipelines: Vec<Value> = pipelines.iter().map(|shown| section(shown, now)).collect();
+    let values = context! { headline, pipelines, version, time => time(now) };
+    Environment::new().render_named_str("page.html", PAGE, values).expect("the template is valid")
 }
 
 fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
-    let made = |class, number: &str, sentence: String| Headline { class, number: number.to_owned(), sentence };
+    let made = |class, number: &str, sentence: String| Headline {
+        class,
+        number: number.to_owned(),
+        sentence,
+        may_promote: false,
+    };
     let active: Vec<&PipelineInfo<'_>> = pipelines.iter().filter(|shown| is_active(&shown.status)).collect();
     if active.is_empty() {
         let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
         return made("warn", "Unknown", what.to_owned());
     }
-    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| !shown.status.silence.is_zero()) {
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| is_source_silent(&shown.status)) {
         return without_source(status, now);
     }
-    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| shown.status.state == State::Gap) {
+    if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| shown.status.phase == Phase::Gap) {
         let what = format!(
             "The copy of {} lacks changes, and driftless is correcting it. Do not fail over to it before that is done.",
-            escaped(&status.name)
+            status.name
         );
         return made("bad", "Unknown", what);
     }
     if let Some(PipelineInfo { status, .. }) = active.iter().find(|shown| risk(&shown.status, now).is_none()) {
-        let name = escaped(&status.name);
+        let name = &status.name;
         return if status.epoch == 0 || has_been_consistent(status) {
             made("warn", "Unknown", format!("driftless does not know yet how old the copy of {name} is."))
         } else {
@@ -81,7 +81,7 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
     }
     let seconds = active.iter().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max);
     let lost = span(seconds);
-    let is_odd = |shown: &&PipelineInfo<'_>| shown.unready.is_some() || !reason(&shown.status).is_empty();
+    let is_odd = |shown: &&PipelineInfo<'_>| shown.unready.is_some() || !reasons(&shown.status).is_empty();
     let (class, next) = match active.iter().any(is_odd) {
         true => ("warn", "Look at the reason below."),
         false => ("ok", "There is nothing to do."),
@@ -91,70 +91,55 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
 
 /// Returns the headline while the source of a pipeline does not answer.
 fn without_source(status: &Status, now: Micros) -> Headline {
-    let (name, silence) = (escaped(&status.name), span(status.silence.as_secs_f64()));
-    let (number, next) = match risk(status, now).filter(|_| status.state != State::Gap) {
-        Some(seconds) => (
-            span(seconds),
-            format!(
-                "The copy has everything up to {}. If the source is lost for good, run <code>driftless promote</code> \
-                 with its configuration.",
-                time(now - (seconds * 1e6) as Micros)
-            ),
-        ),
-        None => ("Unknown".to_owned(), "The copy is not complete.".to_owned()),
+    let risk = risk(status, now).filter(|_| status.phase != Phase::Gap);
+    let (number, next) = match risk.zip(status.complete) {
+        Some((seconds, until)) => (span(seconds), format!("has everything up to {}", time(until))),
+        None => ("Unknown".to_owned(), "is not complete".to_owned()),
     };
-    let sentence = format!("The source of {name} has not answered for {silence}. {next}");
-    Headline { class: "bad", number, sentence }
+    let sentence = format!("The source of {} does not answer. The copy {next}.", status.name);
+    Headline { class: "bad", number, sentence, may_promote: risk.is_some() }
 }
 
-/// Whether this process runs the pipeline. That includes waiting for the source after a claim.
+/// Whether this process runs the pipeline.
 fn is_active(status: &Status) -> bool {
-    match status.state {
-        State::Standby => status.epoch > 0,
-        State::Stopped => false,
-        _ => true,
-    }
+    !matches!(status.phase, Phase::Standby | Phase::Stopped)
 }
 
-fn section(shown: &PipelineInfo<'_>, now: Micros) -> String {
+fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     let PipelineInfo { status, sides: [source, sink], unready, history } = shown;
-    let is_silent = is_active(status) && !status.silence.is_zero();
-    let class = match status.state {
+    let (state, walk) = (State::from(status), &status.walk);
+    let class = match state {
         State::Standby => "ok",
-        _ if is_silent => "bad",
+        State::SourceSilent | State::DestinationStalled => "bad",
         _ if unready.is_some() => "warn",
         _ => "ok",
     };
-    let view = View::from(status);
-    let mut out = format!(
-        "<section>\n<h2>{} <span class=\"{class}\">{}</span></h2>\n<p class=\"dim\">{} → {}</p>\n",
-        escaped(&status.name),
-        if is_silent { "the source does not answer" } else { state_label(&view) },
-        escaped(source),
-        escaped(sink)
-    );
-    let walk = &status.walk;
-    if status.state == State::Snapshot && walk.ranges > 0 {
-        let left = history.seconds_left(now).map(|left| format!(", about {} left", span(left))).unwrap_or_default();
-        let (done, all, rows) = (walk.ranges_done, walk.ranges, number(walk.rows));
-        out += &format!("<progress max=\"{all}\" value=\"{done}\"></progress><p>{rows} rows read{left}</p>\n");
-    }
-    let why = unready.clone().unwrap_or_else(|| reason(status));
-    if !why.is_empty() {
-        out += &format!("<p>{}</p>\n", escaped(&why));
-    }
-    out += "<div class=\"charts\">\n";
-    out += &chart("Seconds at risk", 10.0, history.samples().map(|sample| sample.risk));
-    out += &chart("Changes per second", 1.0, history.samples().map(|sample| sample.rate));
-    out += "</div>\n<ul>\n";
-    let item = |event: &Event| format!("<li><time>{}</time>{}</li>\n", time(event.at), escaped(&event.what));
-    out.extend(history.events().map(item));
-    out + "</ul>\n</section>\n"
+    let copy = (state == State::Snapshot && walk.ranges > 0).then(|| {
+        let left = history.seconds_left(now).map(span);
+        context! { done => walk.ranges_done, all => walk.ranges, rows => number(walk.rows), left }
+    });
+    let why = match unready {
+        Some(why) if state != State::SourceSilent => why.clone(),
+        // The headline has the one number for an outage of the source.
+        _ => reasons(status)
+            .iter()
+            .filter(|one| !matches!(one, Reason::SourceSilent(_)))
+            .cloned()
+            .collect::<Reasons>()
+            .to_string(),
+    };
+    let charts = [
+        chart("Seconds at risk", 10.0, history.samples().map(|sample| sample.risk)),
+        chart("Changes per second", 1.0, history.samples().map(|sample| sample.rate)),
+    ];
+    let events: Vec<Value> =
+        history.events().map(|event| context! { at => time(event.at), what => event.what }).collect();
+    context! { name => status.name, class, state, source, sink, copy, why, charts, events }
 }
 
 /// Returns a line chart of `values`, with their maximum in the caption. The y-axis reaches at least `top`, so that
 /// small values look small.
-fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clone) -> String {
+fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clone) -> Value {
     let (width, height) = CHART;
     let most = values.clone().fold(0.0, f64::max);
     let step = width / values.len().saturating_sub(1).max(1) as f64;
@@ -162,12 +147,7 @@ fn chart(title: &str, top: f64, values: impl ExactSizeIterator<Item = f64> + Clo
         format!("{:.1},{:.1}", index as f64 * step, height - 2.0 - value / most.max(top) * (height - 4.0))
     };
     let points = values.enumerate().filter(|(_, value)| value.is_finite()).map(at).collect::<Vec<_>>().join(" ");
-    format!(
-        "<figure><svg viewBox=\"0 0 {width} {height}\" preserveAspectRatio=\"none\" role=\"img\" \
-         aria-label=\"{title}\"><polyline points=\"{points}\"/></svg><figcaption class=\"dim\">{title}, up to \
-         {}</figcaption></figure>\n",
-        number(most.ceil() as u64)
-    )
+    context! { title, width, height, points, most => number(most.ceil() as u64) }
 }
 
 /// Formats seconds as `s`, `min` or `h`, with a non-breaking space before the unit.
@@ -179,11 +159,6 @@ fn span(seconds: f64) -> String {
         seconds => format!("{:.0} h", seconds / 3600.0),
     };
     said.replace(' ', "\u{a0}")
-}
-
-/// Escapes `text` for HTML.
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]
@@ -204,20 +179,20 @@ mod tests {
     fn headline_says_what_would_be_lost_and_what_to_do() {
         let history = History::default();
         let complete = Some(NOW - 1_200_000);
-        let fine = Status { state: State::Following, consistent: true, complete, epoch: 1, ..Status::default() };
-        let copying = Status { state: State::Snapshot, consistent: false, ..fine.clone() };
+        let fine = Status { phase: Phase::Following, consistent: true, complete, epoch: 1, ..Status::default() };
+        let copying = Status { phase: Phase::Snapshot, consistent: false, ..fine.clone() };
         for (status, unready, number, next) in [
             (fine.clone(), None, ">1.2\u{a0}s<", "There is nothing to do."),
             (fine.clone(), Some("late"), ">1.2\u{a0}s<", "Look at the reason below."),
             (Status { silence: Duration::from_secs(600), ..fine.clone() }, None, ">1.2\u{a0}s<", "driftless promote"),
             (copying, None, ">Everything<", "not complete yet"),
-            (Status { state: State::Gap, ..fine.clone() }, Some("gap"), ">Unknown<", "Do not fail over to it"),
+            (Status { phase: Phase::Gap, ..fine.clone() }, Some("gap"), ">Unknown<", "Do not fail over to it"),
             (Status { complete: None, ..fine.clone() }, None, ">Unknown<", "how old the copy of cluster is"),
-            (Status { state: State::Standby, epoch: 0, ..fine }, None, ">Unknown<", "stands by"),
+            (Status { phase: Phase::Standby, epoch: 0, ..fine }, None, ">Unknown<", "stands by"),
         ] {
             let page = shown(&history, status, unready);
             assert!(page.contains(number) && page.contains(next), "{page}");
-            assert!(page.contains("sqlite /&lt;b&gt;") && !page.contains("{pipelines}"), "{page}");
+            assert!(page.contains("&lt;b&gt;") && !page.contains("<b>"), "{page}");
         }
     }
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::cli::watch::Screen;
 use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
-use crate::ops::view::{View, Views};
+use crate::ops::view::{State, View, Views};
 use crate::ops::wall_clock;
 
 /// Prints results as text or as JSON.
@@ -37,7 +37,7 @@ impl Printer {
 
     /// Prints the status of every pipeline. Returns false if stdout is closed.
     pub fn status(self, views: &Views) -> Result<bool> {
-        write(&if self.json { json_line(views) } else { table(&views.pipelines, width()) })
+        write(&if self.json { json_line(views) } else { table(&views.pipelines) })
     }
 
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
@@ -154,47 +154,21 @@ fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
     format!("{severity}: {place}: {what}\n{advice}")
 }
 
-/// Returns the table of `status`, in lines of at most `width` characters if that is possible.
-pub(super) fn table(views: &[View], width: Option<usize>) -> String {
-    let head = ["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND", "EPOCH", "FRONTIER"];
+/// Returns the table of `status`.
+pub(super) fn table(views: &[View]) -> String {
     let rows = views.iter().map(|view| {
-        // If the destination did not answer, nothing is known about the copy.
-        let is_unknown = view.state == "unknown";
-        [
-            view.name.clone(),
-            view.state.clone(),
-            match (view.consistent, view.was_consistent) {
-                _ if is_unknown => "unknown",
-                (true, _) => "yes",
-                (false, true) => "was",
-                (false, false) => "no",
-            }
-            .to_owned(),
-            lag(view),
-            view.lag_changes.map_or_else(|| "unknown".into(), number),
-            if is_unknown { "unknown".to_owned() } else { view.epoch.to_string() },
-            match view.frontier.as_str() {
-                _ if is_unknown => "unknown".to_owned(),
-                "" => "none yet".to_owned(),
-                frontier => frontier.to_owned(),
-            },
-        ]
+        let consistent = match (view.consistent, view.was_consistent) {
+            _ if view.state == State::Unknown => "unknown",
+            (true, _) => "yes",
+            (false, true) => "was",
+            (false, false) => "no",
+        };
+        let cells = [consistent.to_owned(), lag(view), view.lag_changes.map_or_else(|| "unknown".into(), number)];
+        // The live store follows nothing.
+        let [consistent, lag, behind] = if view.state == State::Promoted { ["-"; 3].map(str::to_owned) } else { cells };
+        [view.name.clone(), view.state.to_string(), consistent, lag, behind]
     });
-    let mut out = columns(head, rows.clone());
-    let width = width.filter(|width| out.lines().any(|line| line.chars().count() > *width));
-    if let Some(width) = width {
-        let most = rows.map(|[name, state, consistent, lag, behind, ..]| [name, state, consistent, lag, behind]);
-        out = columns(std::array::from_fn(|column| head[column]), most);
-        for view in views {
-            // Cut the beginning, because the position is at the end.
-            let place = format!("{} FRONTIER {}", view.name, view.frontier);
-            let cut = place.chars().count().saturating_sub(width);
-            let begin = format!("{} FRONTIER …", view.name);
-            let rest: String = place.chars().skip(begin.chars().count() + cut).collect();
-            out.push_str(&if cut == 0 { place } else { begin + &rest });
-            out.push('\n');
-        }
-    }
+    let mut out = columns(["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND"], rows);
     for view in views {
         let said = sentence(view);
         if !said.is_empty() {
@@ -214,21 +188,26 @@ pub(super) fn table(views: &[View], width: Option<usize>) -> String {
 
 /// Returns the lag of a pipeline as text. The lag is `unknown` until the copy has been consistent.
 pub(super) fn lag(view: &View) -> String {
-    let lag = view.lag_seconds.filter(|_| view.was_consistent);
-    lag.map_or_else(|| "unknown".to_owned(), |lag| format!("{lag:.1} s"))
+    match view.lag_seconds.filter(|_| view.was_consistent) {
+        _ if view.state == State::Promoted => "-".to_owned(),
+        None => "unknown".to_owned(),
+        Some(lag) if lag < 1.0 => format!("{lag:.1} s"),
+        // Whole seconds, as in the reasons.
+        Some(lag) => format!("{} s", lag.trunc()),
+    }
 }
 
 /// Returns one sentence that tells an operator how current the copy is.
 fn sentence(view: &View) -> String {
-    let is_followed = matches!(view.state.as_str(), "following" | "catching_up");
-    let is_silent = view.is_silent();
+    let is_followed = matches!(view.state, State::Following | State::CatchingUp);
+
     match view.lag_seconds {
-        Some(lag) if is_followed && !is_silent && lag >= 1.0 => {
-            let why = if view.reason.is_empty() { String::new() } else { format!(": {}", view.reason) };
-            format!("the copy is {lag:.0} s behind{why}")
+        Some(lag) if is_followed && lag >= 1.0 => {
+            let why = if view.reasons.is_empty() { String::new() } else { format!(": {}", view.reasons) };
+            format!("the copy is {} s behind{why}", lag.trunc())
         }
-        Some(_) if is_followed && view.consistent && view.reason.is_empty() => "the copy is up to date".to_owned(),
-        _ => view.reason.clone(),
+        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => "the copy is up to date".to_owned(),
+        _ => view.reasons.to_string(),
     }
 }
 
@@ -346,35 +325,18 @@ mod tests {
 
     #[test]
     fn lag_is_described_in_words() {
-        let view = |state: &str, lag, reason: &str| View {
-            state: state.into(),
-            consistent: true,
-            lag_seconds: lag,
-            reason: reason.into(),
-            ..View::default()
-        };
-        let silent = "the source has not answered for 137 s; everything that was received is in the copy";
-        for (view, said) in [
-            (view("following", Some(0.0), ""), "the copy is up to date"),
-            (view("catching_up", Some(3.2), "7 changes wait"), "the copy is 3 s behind: 7 changes wait"),
-            (view("following", Some(137.0), silent), silent),
-            (view("stopped", Some(0.0), "no process runs it"), "no process runs it"),
+        use driftless_engine::reason::Reason;
+        for (state, lag, reason, said) in [
+            (State::Following, 0.0, None, "the copy is up to date"),
+            (State::CatchingUp, 3.7, Some(Reason::Failed("refused".into())), "the copy is 3 s behind: refused"),
+            (State::SourceSilent, 137.0, Some(Reason::SourceSilent(137)), "the source has not answered for 137 s"),
+            (State::Stopped, 0.0, Some(Reason::NoProcess), "no process of this machine runs the pipeline"),
         ] {
-            assert_eq!(sentence(&view), said);
+            assert_eq!(
+                sentence(&View { consistent: true, lag_seconds: Some(lag), ..View::new("a", state, reason) }),
+                said
+            );
         }
-    }
-
-    #[test]
-    fn narrow_table_keeps_the_end_of_the_position() {
-        let frontier = "pg/7412345678901234567/16384/driftless_postgresql_to_postgresql @00000000/016B3748";
-        let view = View { name: "postgresql-to-postgresql".into(), state: "catching_up".into(), ..View::default() };
-        let view = View { frontier: frontier.into(), ..view };
-        let narrow = table(std::slice::from_ref(&view), Some(80));
-        assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
-        assert!(narrow.contains("FRONTIER …") && narrow.contains("@00000000/016B3748\n"), "{narrow}");
-        let whole = table(std::slice::from_ref(&view), None);
-        assert_eq!((whole.lines().count(), whole.contains(frontier)), (2, true), "{whole}");
-        assert_eq!(table(&[view], Some(200)), whole);
     }
 
     #[test]

@@ -8,12 +8,12 @@ use std::io::{IsTerminal as _, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use driftless_engine::status::{Shared, State, Status};
+use driftless_engine::status::{Phase, Shared, Status};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::cli::print::{number, size};
-use crate::ops::view::reason;
+use crate::ops::view::{State, reasons};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -62,8 +62,8 @@ struct Line {
     rows: Meter,
     changes: Meter,
     since: Instant,
-    /// The pipeline's state, whether its source has stopped answering, and when either of these last changed.
-    state: (State, bool, Instant),
+    /// The pipeline's state, and when it last changed.
+    state: (State, Instant),
     /// How long the pipeline had been in its state when `explain` last logged the reason.
     last_logged: Option<Duration>,
 }
@@ -87,7 +87,7 @@ impl Line {
         let now = shared.get();
         let (rows, changes) = (Meter::starting_at(now.walk.rows), Meter::starting_at(now.changes));
         let since = Instant::now();
-        Self { shared, bar, rows, changes, since, state: (now.state, false, since), last_logged: None }
+        Self { shared, bar, rows, changes, since, state: (State::from(&now), since), last_logged: None }
     }
 
     fn tick(&mut self, now: Instant) {
@@ -99,28 +99,27 @@ impl Line {
         match &self.bar {
             Some(bar) => {
                 let walk = &status.walk;
-                let walking = is_walking(status.state);
+                let walking = is_walking(status.phase);
                 bar.set_length(if walking { walk.ranges.max(1) as u64 } else { 1 });
                 bar.set_position(if walking { walk.ranges_done as u64 } else { u64::from(status.consistent) });
                 bar.set_message(sentence);
             }
             // Without bars, log progress only during a first copy or a resync.
-            None if is_walking(status.state) => tracing::info!(stream = status.name, "{sentence}"),
+            None if is_walking(status.phase) => tracing::info!(stream = status.name, "{sentence}"),
             None => self.explain(&status, now),
         }
     }
 
     /// Logs why the pipeline is still in its current state, if [`is_due`] allows it.
     fn explain(&mut self, status: &Status, now: Instant) {
-        let is_silent = !status.silence.is_zero();
-        if (self.state.0, self.state.1) != (status.state, is_silent) {
-            (self.state, self.last_logged) = ((status.state, is_silent, now), None);
+        let state = State::from(status);
+        if self.state.0 != state {
+            (self.state, self.last_logged) = ((state, now), None);
         }
-        let (lasted, why) = (now.saturating_duration_since(self.state.2), reason(status));
+        let (lasted, why) = (now.saturating_duration_since(self.state.1), reasons(status));
         if !why.is_empty() && is_due(lasted, self.last_logged) {
             self.last_logged = Some(lasted);
-            let (stream, state) = (status.name.as_str(), status.state.word());
-            tracing::info!(stream, "{state} for {}: {why}", duration(lasted));
+            tracing::info!(stream = status.name, "{state} for {}: {why}", duration(lasted));
         }
     }
 }
@@ -131,19 +130,19 @@ fn is_due(lasted: Duration, last_logged: Option<Duration>) -> bool {
     lasted >= last_logged.map_or(Duration::from_secs(60), |last_logged| 2 * last_logged)
 }
 
-fn is_walking(state: State) -> bool {
-    matches!(state, State::Snapshot | State::Gap)
+fn is_walking(state: Phase) -> bool {
+    matches!(state, Phase::Snapshot | Phase::Gap)
 }
 
 /// Returns what a pipeline is doing, in one sentence. Pure.
 fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> String {
     let per_second = |rate: f64| number(rate.round() as u64);
-    match status.state {
-        State::Snapshot | State::Gap => {
+    match status.phase {
+        Phase::Snapshot | Phase::Gap => {
             let walk = &status.walk;
             let left = left(walk.ranges_done, walk.ranges, elapsed)
                 .map_or_else(String::new, |left| format!(", about {} left", duration(left)));
-            let what = if status.state == State::Snapshot { "copying" } else { "resyncing after a gap" };
+            let what = if status.phase == Phase::Snapshot { "copying" } else { "resyncing after a gap" };
             let (count, bytes, rate) = (number(walk.rows), size(walk.bytes), per_second(rows));
             if walk.ranges == 0 && walk.rows > 0 {
                 // A listing of objects has no ranges.
@@ -151,16 +150,17 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
             }
             format!("{what}: {}/{} ranges, {count} rows, {bytes}, {rate} rows/s{left}", walk.ranges_done, walk.ranges)
         }
-        State::CatchingUp | State::Following => {
+        Phase::CatchingUp | Phase::Following => {
             let lag = status.lag.map_or_else(|| "unknown".into(), |lag| format!("{:.1} s", lag.as_secs_f64()));
-            let word = if status.state == State::Following { "following" } else { "catching up" };
-            let why = reason(status);
+            let word = State::from(status);
+            let why = reasons(status).to_string();
             let why = if why.is_empty() { why } else { format!("; {why}") };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
-        State::Standby => format!("standing by: {}", status.reason),
-        State::Stopped if status.reason.is_empty() => "stopped".into(),
-        State::Stopped => format!("stopped: {}", status.reason),
+        Phase::Starting | Phase::Standby | Phase::Stopped => match reasons(status) {
+            why if why.is_empty() => State::from(status).to_string(),
+            why => format!("{}: {why}", State::from(status)),
+        },
     }
 }
 
@@ -242,12 +242,12 @@ mod tests {
     #[test]
     fn copy_progress_shows_rate_and_time_left() {
         let walk = Walk { ranges: 4, ranges_done: 2, rows: 12_000, bytes: 6 << 20 };
-        let mut status = Status { state: State::Snapshot, walk, ..Status::default() };
+        let mut status = Status { phase: Phase::Snapshot, walk, ..Status::default() };
         assert_eq!(
             sentence(&status, 1_500.4, 0.0, Duration::from_secs(30)),
             "copying: 2/4 ranges, 12 000 rows, 6.0 MiB, 1 500 rows/s, about 30 s left"
         );
-        status.state = State::Following;
+        status.phase = Phase::Following;
         status.lag = Some(Duration::from_millis(120));
         assert_eq!(sentence(&status, 0.0, 42.0, Duration::ZERO), "following: lag 0.1 s, 42 changes/s");
     }

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use driftless_engine::reason::Reason;
+
 use crate::cli::print::{lag, number};
 use crate::cli::progress::left;
-use crate::ops::view::{View, Views};
+use crate::ops::view::{State, View, Views};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 /// The title and the maximum width of each column, in characters. A last column, without a title, explains the state.
-const HEAD: [(&str, usize); 5] = [("PIPELINE", 20), ("STATE", 12), ("LAG", 9), ("CHANGES/S", 9), ("LEFT", 7)];
+const HEAD: [(&str, usize); 5] = [("PIPELINE", 20), ("STATE", 19), ("LAG", 9), ("CHANGES/S", 9), ("LEFT", 7)];
 
 /// Earlier readings of a pipeline, from which the screen computes its rate and time left.
 struct Readings {
@@ -43,7 +45,7 @@ impl Screen {
                 .or_insert(Readings { last: (now, view.changes), copy: (now, view.ranges_done) });
             let (before, changes) = std::mem::replace(&mut seen.last, (now, view.changes));
             let rate = per_second(view.changes.saturating_sub(changes), now - before);
-            if view.state != "snapshot" || view.ranges_done < seen.copy.1 {
+            if view.state != State::Snapshot || view.ranges_done < seen.copy.1 {
                 seen.copy = (now, view.ranges_done);
             }
             let left = time_left(view, now - seen.copy.0, seen.copy.1);
@@ -62,7 +64,7 @@ fn per_second(changes: u64, span: Duration) -> String {
 /// finished during the last `span`. `begun` is the number of ranges that were finished before that.
 fn time_left(view: &View, span: Duration, begun: usize) -> String {
     let left = left(view.ranges_done.saturating_sub(begun), view.ranges.saturating_sub(begun), span);
-    match left.filter(|_| view.state == "snapshot").map(|left| left.as_secs_f64()) {
+    match left.filter(|_| view.state == State::Snapshot).map(|left| left.as_secs_f64()) {
         None => String::new(),
         Some(seconds) if seconds < 90.0 => format!("{seconds:.0} s"),
         Some(seconds) => format!("{:.0} min", seconds / 60.0),
@@ -72,10 +74,10 @@ fn time_left(view: &View, span: Duration, begun: usize) -> String {
 /// Returns the line of one pipeline. The reason for its state comes last, and is cut at `width`.
 fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: usize) -> String {
     let lag = lag(view);
-    let state = if view.is_silent() { "no answer" } else { state_label(view) };
-    let cells = [&view.name, state, &lag, rate, left];
+    let state = view.state.to_string();
+    let cells = [view.name.as_str(), &state, &lag, rate, left];
     let cells = cells.iter().zip(head).map(|(cell, (_, width))| format!("{:width$}", cut(cell, *width)));
-    let text = cells.chain([view.reason.clone()]).collect::<Vec<_>>().join(" ");
+    let text = cells.chain([view.reasons.to_string()]).collect::<Vec<_>>().join(" ");
     let text = cut(&text, width);
     format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
 }
@@ -88,27 +90,15 @@ fn cut(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// Returns the state of a pipeline in plain words, such as `up to date`.
-pub fn state_label(view: &View) -> &str {
-    match view.state.as_str() {
-        "catching_up" if view.consistent && view.reason.is_empty() => "up to date",
-        "standby" => "stands by",
-        "snapshot" => "first copy",
-        "catching_up" => "catching up",
-        "following" => "up to date",
-        "gap" => "resync",
-        state => state,
-    }
-}
-
 /// Returns the ANSI colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
 /// needs an operator.
 fn colour(view: &View) -> u8 {
-    match view.state.as_str() {
-        "promoted" => 32,
-        "following" | "catching_up" if view.consistent && view.reason.is_empty() => 32,
-        "standby" => 0,
-        "snapshot" | "catching_up" | "gap" | "following" if !view.is_silent() => 33,
+    match view.state {
+        _ if matches!(view.reasons.first(), Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))) => 31,
+        State::Promoted => 32,
+        State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => 32,
+        State::Standby => 0,
+        State::Starting | State::Snapshot | State::CatchingUp | State::Gap | State::Following => 33,
         _ => 31,
     }
 }
@@ -126,23 +116,29 @@ mod tests {
 
     #[test]
     fn each_pipeline_has_one_line_that_fits_the_terminal() {
-        let view = |name: &str, state: &str, changes, ranges_done, reason: &str| View {
+        let view = |name: &str, state, changes, ranges_done, reason: Option<Reason>| View {
             name: name.into(),
-            state: state.into(),
+            state,
             consistent: true,
             lag_seconds: Some(0.0),
             was_consistent: true,
             ranges: 4,
             ranges_done,
-            reason: reason.into(),
+            reasons: reason.into_iter().collect(),
             changes,
             ..View::default()
         };
         let views = |changes, ranges_done| Views {
             pipelines: vec![
-                view("cluster", "following", changes, 4, ""),
-                view("a-very-long-name-of-a-pipeline", "snapshot", 0, ranges_done, &"why ".repeat(60)),
-                view("events", "following", 0, 4, "the source has not answered for 20 s"),
+                view("cluster", State::Following, changes, 4, None),
+                view(
+                    "a-very-long-name-of-a-pipeline",
+                    State::Snapshot,
+                    0,
+                    ranges_done,
+                    Some(Reason::Failed("why ".repeat(60))),
+                ),
+                view("events", State::SourceSilent, 0, 4, Some(Reason::SourceSilent(20))),
             ],
         };
         let (mut screen, begun) = (Screen::default(), Instant::now());
@@ -151,10 +147,10 @@ mod tests {
             let shown = screen.draw(&views(3_100, 3), width, "12:00:02", begun + Duration::from_secs(2));
             let lines: Vec<String> = shown.lines().map(plain).collect();
             assert!(lines.len() == 5 && lines.iter().all(|line| line.chars().count() <= width), "{lines:?}");
-            assert!(lines[3].starts_with("a-very-long-name-of… first copy") && lines[3].contains(" 1 s "), "{lines:?}");
-            assert!(lines[4].starts_with("events               no answer "), "{lines:?}");
+            assert!(lines[3].starts_with("a-very-long-name-of… snapshot") && lines[3].contains(" 1 s "), "{lines:?}");
+            assert!(lines[4].starts_with("events               source_silent "), "{lines:?}");
         }
         let shown = screen.draw(&views(6_100, 3), 80, "12:00:04", begun + Duration::from_secs(4));
-        assert!(shown.contains("\x1b[32mcluster              up to date   0.0 s     1 500\x1b[0m\n"), "{shown}");
+        assert!(shown.contains("\x1b[32mcluster              following           0.0 s     1 500\x1b[0m\n"), "{shown}");
     }
 }

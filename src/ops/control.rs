@@ -1,7 +1,7 @@
 //! The control socket of a running process: `state_dir/<name>/control.sock`. Only the user who owns it may connect.
 //!
-//! Client and server send one JSON object per line. A request is `{"op":"status"}`, `{"op":"repair"}`, `{"op":"stop"}`
-//! or `{"op":"head"}`. The answer is `{"ok":…}` or `{"error":"…"}`. The command `status` queries the running process
+//! It speaks HTTP, with the paths of [`Request`]. An answer is JSON, or an error as text with status 409.
+//! The command `status` queries the running process
 //! through the socket, and `verify --repair` asks that process to write the repairs. A process listens only after it
 //! has locked the directory, so it can safely replace a leftover socket.
 
@@ -11,34 +11,32 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::http::{Method, StatusCode};
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::source::Fut;
-use serde::{Deserialize, Serialize};
+use driftless_engine::status::Shared;
+use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::ops::local::Local;
+use crate::ops::serve::serve;
+use crate::ops::view::View;
 
 const SOCKET: &str = "control.sock";
-/// LIMIT: largest request and answer in bytes. A request is a few words. An answer is a status of at most a few hundred
-/// partitions.
-const MAX_REQUEST: u64 = 4 << 10;
-const MAX_ANSWER: u64 = 1 << 20;
-/// LIMIT: connections at a time; further clients wait until one closes.
-const MAX_CLIENTS: usize = 8;
-/// LIMIT: how long a client may take to send its request.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// LIMIT: largest answer in bytes. A status has at most a few hundred partitions.
+const MAX_ANSWER: usize = 1 << 20;
 /// LIMIT: longest path of a socket in Linux, without the terminating zero.
 const MAX_PATH: usize = 107;
 
 /// A client's request on the control socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Return the pipeline's status, a [`View`](crate::ops::view::View).
+    /// Return the pipeline's status, a [`View`].
     Status,
     /// Compare both sides and write the differences. The answer comes when that is done.
     Repair,
@@ -48,17 +46,35 @@ pub enum Request {
     Head,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Answer {
-    Ok(Value),
-    Error(String),
+/// The answer to a request that can fail.
+pub type Answer = Result<Json<Value>, (StatusCode, String)>;
+
+impl Request {
+    /// Returns the request's path.
+    pub fn path(self) -> &'static str {
+        match self {
+            Self::Status => "/status",
+            Self::Repair => "/repair",
+            Self::Stop => "/stop",
+            Self::Head => "/head",
+        }
+    }
 }
 
-/// Answers the requests of clients.
-pub trait Handler: Send + Sync {
-    /// Executes the request, and returns the answer.
-    fn handle(&self, request: Request) -> Fut<'_, Value>;
+/// Turns the result of a request into its answer.
+pub fn answer(result: Result<Value>) -> Answer {
+    result.map(Json).map_err(|error| (StatusCode::CONFLICT, error.to_string()))
+}
+
+/// Returns the routes that every pipeline has. [`Request::Stop`] cancels `halt`.
+pub fn router(status: Shared, halt: CancellationToken) -> Router {
+    let stop = move || async move {
+        halt.cancel();
+        Json(())
+    };
+    Router::new()
+        .route(Request::Status.path(), get(move || async move { Json(View::from(&status.get())) }))
+        .route(Request::Stop.path(), post(stop))
 }
 
 /// The listening socket of a running process. When this value is dropped, the socket's file is removed.
@@ -94,79 +110,19 @@ impl Server {
         Ok(Self { listener, path })
     }
 
-    /// Answers requests until told to stop.
-    pub async fn serve(self, handler: Arc<dyn Handler>, stop: CancellationToken) {
-        let clients = Arc::new(Semaphore::new(MAX_CLIENTS));
-        loop {
-            let Ok(permit) = Arc::clone(&clients).acquire_owned().await else { return };
-            let stream = tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        // Most likely the process is out of file descriptors: wait until some are closed.
-                        tracing::warn!(%error, "cannot accept a connection on the control socket");
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                        continue;
-                    }
-                },
-            };
-            let (handler, stop) = (Arc::clone(&handler), stop.clone());
-            tokio::spawn(async move {
-                let answered = tokio::select! {
-                    biased;
-                    answered = answer(stream, &*handler) => answered,
-                    // A stopped pipeline never answers some requests, such as `head`. So stop waiting.
-                    () = stop.cancelled() => Ok(()),
-                };
-                if let Err(error) = answered {
-                    tracing::debug!(%error, "a client of the control socket went away");
-                }
-                drop(permit);
-            });
-        }
-    }
-}
-
-async fn answer(mut stream: UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
-    let (reader, mut writer) = stream.split();
-    let mut reader = BufReader::new(reader);
-    loop {
-        let Ok(line) = tokio::time::timeout(TIMEOUT, read_line(&mut reader, MAX_REQUEST)).await else { return Ok(()) };
-        let Some(line) = line? else { return Ok(()) };
-        let answer = match serde_json::from_str(&line) {
-            Err(_) => Answer::Error("unknown request: this process runs another version of driftless".into()),
-            Ok(request) => {
-                let handled = tokio::select! {
-                    handled = handler.handle(request) => handled,
-                    () = disconnected(&mut reader) => return Ok(()),
-                };
-                handled.map_or_else(|error| Answer::Error(error.to_string()), Answer::Ok)
-            }
-        };
-        let line = serde_json::to_string(&answer)? + "\n";
-        writer.write_all(line.as_bytes()).await?;
-    }
-}
-
-/// Waits until the client has disconnected. Then its request needs no answer.
-async fn disconnected(reader: &mut (impl AsyncBufRead + Unpin)) {
-    // A client that has already sent its next request still waits for its answers.
-    if matches!(reader.fill_buf().await, Ok(more) if !more.is_empty()) {
-        std::future::pending::<()>().await;
-    }
-}
-
-/// Reads a line of at most `most` bytes. Returns it without its newline, or `None` at the end of the stream.
-async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), most: u64) -> std::io::Result<Option<String>> {
-    let mut line = String::new();
-    let read = reader.take(most).read_line(&mut line).await?;
-    match line.pop() {
-        None => Ok(None),
-        Some('\n') => Ok(Some(line)),
-        Some(_) if read as u64 == most => Err(std::io::Error::other("a line is too long")),
-        Some(_) => Err(std::io::ErrorKind::UnexpectedEof.into()),
+    /// Answers requests until `work` has ended, and returns its result.
+    pub async fn during<T>(self, router: Router, work: impl Future<Output = T>) -> T {
+        let over = CancellationToken::new();
+        let ends = over.clone().drop_guard();
+        // A task of its own answers even while the pipeline is busy.
+        let serving = tokio::spawn(async move {
+            serve(|| self.listener.accept(), router, &over).await;
+            drop(self);
+        });
+        let done = Box::pin(work).await;
+        drop(ends);
+        drop(serving.await);
+        done
     }
 }
 
@@ -177,29 +133,67 @@ async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), most: u64) -> std::
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
 /// request failed. Corrupt, if the process runs another version of driftless.
 pub async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<Option<Value>> {
-    let Ok(reached) = SocketPath::new(local) else { return Ok(None) };
-    let Ok(mut stream) = UnixStream::connect(&reached.path).await else { return Ok(None) };
-    let attempt = format!("ask the process that uses {}", local.dir().display());
-    let broken = |error: std::io::Error| Error::transient(format!("cannot {attempt}: {}", error.kind()));
-    let line = serde_json::to_string(&request).map_err(|_| Error::bug("cannot write a control request"))? + "\n";
-    let (reader, mut writer) = stream.split();
-    let exchange = async {
-        writer.write_all(line.as_bytes()).await.map_err(broken)?;
-        read_line(&mut BufReader::new(reader), MAX_ANSWER).await.map_err(broken)
-    };
-    let line = tokio::time::timeout(timeout, exchange)
-        .await
-        .map_err(|_| Error::transient(format!("cannot {attempt}: no answer within {} s", timeout.as_secs())))??;
-    let line = line.ok_or_else(|| {
-        Error::transient(format!("cannot {attempt}: the process closed the connection without an answer"))
-    })?;
-    match serde_json::from_str(&line) {
-        Ok(Answer::Ok(value)) => Ok(Some(value)),
-        Ok(Answer::Error(error)) => Err(Error::new(Fault::Rejected, error)),
-        Err(_) => {
-            Err(Error::corrupt(format!("cannot {attempt}: the process runs another version of driftless; restart it")))
-        }
+    let late = |_| Error::transient(format!("no answer within {} s", timeout.as_secs())).during(attempt(local));
+    tokio::time::timeout(timeout, exchange(local, request)).await.map_err(late)?
+}
+
+/// What is known of the process that runs a pipeline on this machine.
+pub enum Process {
+    /// There is none.
+    Absent,
+    /// It listens, but does not answer in time.
+    Unresponsive,
+    /// It reports this status.
+    Answers(Box<View>),
+}
+
+/// Asks the process that runs this stream for its status.
+///
+/// # Errors
+/// Corrupt, if the process runs another version of driftless.
+pub async fn status(local: &Local, timeout: Duration) -> Result<Process> {
+    match tokio::time::timeout(timeout, exchange(local, Request::Status)).await {
+        Err(_) => Ok(Process::Unresponsive),
+        Ok(Ok(Some(view))) => serde_json::from_value(view).map(Process::Answers).map_err(|_| other_version(local)),
+        Ok(Err(error)) if !error.fault().is_transient() => Err(error),
+        Ok(Ok(None) | Err(_)) => Ok(Process::Absent),
     }
+}
+
+async fn exchange(local: &Local, request: Request) -> Result<Option<Value>> {
+    let Ok(reached) = SocketPath::new(local) else { return Ok(None) };
+    let Ok(stream) = UnixStream::connect(&reached.path).await else { return Ok(None) };
+    let closed = || Error::transient("the process closed the connection without an answer").during(attempt(local));
+    let (mut client, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|_| closed())?;
+    let method = if matches!(request, Request::Status | Request::Head) { Method::GET } else { Method::POST };
+    let sent = hyper::Request::builder()
+        .method(method)
+        .uri(request.path())
+        .body(Body::empty())
+        .expect("a constant path is valid");
+    let answer = async move {
+        let (head, body) = client
+            .send_request(sent)
+            .await
+            .map_err(|error| if error.is_parse() { other_version(local) } else { closed() })?
+            .into_parts();
+        let body = axum::body::to_bytes(Body::new(body), MAX_ANSWER).await.map_err(|_| closed())?;
+        match head.status {
+            StatusCode::OK => serde_json::from_slice(&body).map(Some).map_err(|_| other_version(local)),
+            StatusCode::CONFLICT => Err(Error::rejected(String::from_utf8_lossy(&body))),
+            _ => Err(other_version(local)),
+        }
+    };
+    tokio::join!(answer, connection).0
+}
+
+fn attempt(local: &Local) -> String {
+    format!("ask the process that uses {}", local.dir().display())
+}
+
+fn other_version(local: &Local) -> Error {
+    Error::corrupt("the process runs another version of driftless; restart it").during(attempt(local))
 }
 
 /// A path to the socket that fits into the kernel's limit. If the socket's own path is too long, `path` leads through
@@ -225,18 +219,7 @@ impl SocketPath {
 mod tests {
     use super::*;
 
-    struct Echo;
-
-    impl Handler for Echo {
-        fn handle(&self, request: Request) -> Fut<'_, Value> {
-            Box::pin(async move {
-                match request {
-                    Request::Status => Ok(serde_json::json!({ "state": "following" })),
-                    Request::Repair | Request::Stop | Request::Head => Err(Error::transient("the source is away")),
-                }
-            })
-        }
-    }
+    const TIMEOUT: Duration = Duration::from_secs(180);
 
     async fn exchange(dir: &Path) {
         let local = Local::new(dir, "stream");
@@ -245,20 +228,17 @@ mod tests {
         std::fs::write(local.file(SOCKET), "left over").unwrap();
         let server = Server::bind(&local).unwrap();
         assert_eq!(local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        let stop = CancellationToken::new();
-        let serving = tokio::spawn(server.serve(Arc::new(Echo), stop.clone()));
-        let answer = ask(&local, Request::Status, TIMEOUT).await.unwrap().unwrap();
-        assert_eq!(answer["state"], "following");
-        let error = ask(&local, Request::Repair, TIMEOUT).await.unwrap_err();
-        assert_eq!(error.to_string(), "the source is away");
-        let reached = SocketPath::new(&local).unwrap();
-        let mut stream = UnixStream::connect(&reached.path).await.unwrap();
-        stream.write_all(b"{\"op\":\"sing\"}\n").await.unwrap();
-        let mut said = String::new();
-        BufReader::new(&mut stream).read_line(&mut said).await.unwrap();
-        assert_eq!(said, "{\"error\":\"unknown request: this process runs another version of driftless\"}\n");
-        stop.cancel();
-        serving.await.unwrap();
+        let halt = CancellationToken::new();
+        let away = post(|| async { answer(Err(Error::transient("the source is away"))) });
+        let router = router(Shared::new("stream"), halt.clone()).route(Request::Repair.path(), away);
+        let client = async {
+            assert!(matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream"));
+            assert_eq!(ask(&local, Request::Repair, TIMEOUT).await.unwrap_err().to_string(), "the source is away");
+            assert!(ask(&local, Request::Head, TIMEOUT).await.unwrap_err().to_string().contains("another version"));
+            ask(&local, Request::Stop, TIMEOUT).await.unwrap();
+            assert!(halt.is_cancelled());
+        };
+        server.during(router, client).await;
         assert!(!local.file(SOCKET).try_exists().unwrap(), "the server removes its socket");
         assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None);
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 
 use crate::config;
-use crate::ops::control::{self, Request};
+use crate::ops::control::{self, Process, Request};
 use crate::ops::local::Local;
 use crate::ops::outcome::Verified;
 use crate::ops::verify::verify;
@@ -154,11 +154,10 @@ impl Program {
     async fn until(&self, what: &str, running: &mut Child, accepts: impl Fn(&View) -> bool) -> Result<View> {
         let begun = Instant::now();
         loop {
-            if let Ok(Some(answer)) = control::ask(&self.local, Request::Status, Duration::from_secs(2)).await {
-                let view: View = serde_json::from_value(answer).map_err(|_| Error::bug("cannot read the status"))?;
-                if accepts(&view) {
-                    return Ok(view);
-                }
+            if let Process::Answers(view) = control::status(&self.local, Duration::from_secs(2)).await?
+                && accepts(&view)
+            {
+                return Ok(*view);
             }
             let failed = |error| Error::transient("cannot watch the demo's replicator").because(error);
             if running.try_wait().map_err(failed)?.is_some() || begun.elapsed() > TIMEOUT {

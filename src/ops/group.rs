@@ -8,8 +8,9 @@ use std::time::Duration;
 use driftless_core::endpoint::TopicReader;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::Assignment;
+use driftless_engine::reason::Reason;
 use driftless_engine::report;
-use driftless_engine::status::{Shared, State, Status};
+use driftless_engine::status::{Phase, Shared, Status};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -41,11 +42,11 @@ impl<'a> Member<'a> {
                 _ if self.stop.is_cancelled() => return false,
                 Assignment::Left => return false,
                 Assignment::Ours => {
-                    self.show(State::Stopped, "the consumer group has assigned this partition to this process", false);
+                    self.show(Phase::Starting, Reason::Assigned);
                     return true;
                 }
-                Assignment::Theirs => self.show(State::Standby, "another process applies this partition", true),
-                Assignment::Unknown(why) => self.show(State::Stopped, &why, false),
+                Assignment::Theirs => self.show(Phase::Standby, Reason::AssignedElsewhere),
+                Assignment::Unknown(why) => self.show(Phase::Starting, Reason::Failed(why)),
             }
             tokio::select! {
                 () = self.stop.cancelled() => return false,
@@ -69,7 +70,7 @@ impl<'a> Member<'a> {
         match ended {
             Err(error) if error.fault() == Fault::Fenced => {
                 tracing::info!(stream = self.status.get().name, "another process has taken over this partition");
-                self.show(State::Standby, "another process has taken over this partition", true);
+                self.show(Phase::Standby, Reason::AssignedElsewhere);
                 drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
                 Ok(())
@@ -104,13 +105,12 @@ impl<'a> Member<'a> {
 
     /// Sets the status of a stream that this process is not running. Resets all other fields except the name and the
     /// counters, because they go stale when another process runs the stream.
-    fn show(&self, state: State, reason: &str, is_elsewhere: bool) {
+    fn show(&self, phase: Phase, reason: Reason) {
         self.status.forget_lag();
         let status = self.status.update(|status| {
             let Status { changes, gaps, repaired, left_out, .. } = *status;
-            let (name, reason) = (status.name.clone(), reason.to_owned());
-            *status =
-                Status { name, state, reason, is_elsewhere, changes, gaps, repaired, left_out, ..Status::default() };
+            let (name, reason) = (status.name.clone(), Some(reason));
+            *status = Status { name, phase, reason, changes, gaps, repaired, left_out, ..Status::default() };
             status.clone()
         });
         report::status(&report::Gauges::new(&status.name), &status);

@@ -125,9 +125,9 @@ impl Local {
         self.write(ENDED, why);
     }
 
-    /// Returns the text that [`Local::save_end_reason`] saved last. Empty if there is none.
-    pub fn end_reason(&self) -> String {
-        self.read(ENDED).unwrap_or_default()
+    /// Returns the text that [`Local::save_end_reason`] saved last, unless it is empty.
+    pub fn end_reason(&self) -> Option<String> {
+        self.read(ENDED).filter(|why| !why.is_empty())
     }
 
     /// Saves a sentence about the differences that a comparison found. `None` removes the saved sentence.

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::Source;
 use driftless_core::telemetry::waits::waiting;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -82,7 +81,7 @@ mod tests {
             drop(listener.accept().await.unwrap());
             let (mut stream, _) = listener.accept().await.unwrap();
             BufReader::new(&mut stream).read_line(&mut String::new()).await.unwrap();
-            stream.write_all(b"{\"ok\":{\"a\":\"@1\"}}\n").await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{\"a\":\"@1\"}").await.unwrap();
         });
         let answer = ask(&local).await.unwrap().unwrap();
         assert_eq!(from_json(&answer).unwrap().iter().count(), 1);

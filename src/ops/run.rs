@@ -6,12 +6,14 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::routing::{get, post};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::source::{Fut, Source};
 use driftless_core::telemetry::waits::{of_stream, waiting};
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Pipeline, RepairRequest};
-use driftless_engine::status::{Shared, State};
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{Phase, Shared};
 use driftless_journal::relay::{Ack, Relay};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -20,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::ops::control::{Handler, Request, Server};
+use crate::ops::control::{Request, Server};
 use crate::ops::group::Member;
 use crate::ops::objects::announcements::Announcements;
 use crate::ops::objects::run::Announcer;
@@ -30,7 +32,7 @@ use crate::ops::route::Route;
 use crate::ops::shared::{is_journaled, leader, reader};
 use crate::ops::status::inspect;
 use crate::ops::view::View;
-use crate::ops::{halt_on, opposite, owner, pair, remote_head, wall_clock, work};
+use crate::ops::{control, halt_on, opposite, owner, pair, remote_head, wall_clock, work};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -159,10 +161,8 @@ impl Pipelines {
             let (config, stop) = (Arc::clone(&config), stop.clone());
             let (stream, local) = (route.stream.as_str().into(), route.local.clone());
             let work = async move {
-                let ended = Box::pin(whenever_assigned(&config, route, takeover, status, stop)).await;
-                if let Err(error) = &ended {
-                    local.save_end_reason(&error.to_string());
-                }
+                let ended = Box::pin(whenever_assigned(&config, route, takeover, status.clone(), stop)).await;
+                report_end(&local, &status, &ended);
                 (index, ended)
             };
             running.spawn(of_stream(stream, work));
@@ -198,14 +198,22 @@ impl Pipelines {
     }
 }
 
+/// Shows that a pipeline has ended, and saves its error for `status`.
+fn report_end(local: &Local, status: &Shared, ended: &Result<()>) {
+    let error = ended.as_ref().err().map(Error::to_string);
+    if let Some(error) = &error {
+        local.save_end_reason(error);
+    }
+    status.update(|status| (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed)));
+}
+
 /// Runs a pipeline that copies objects.
 async fn run_objects((route, announcer): (ObjectRoute, Option<Announcer>), stop: CancellationToken) -> Result<()> {
     let name = route.pipeline.name.as_str();
     let ended = of_stream(name.into(), objects::run::run(&route, announcer, stop)).await;
+    report_end(&route.local, &route.status, &ended);
     ended.map_err(|error| {
         tracing::error!(stream = name, %error, "a pipeline has stopped");
-        route.local.save_end_reason(&error.to_string());
-        route.status.update(|status| status.reason = error.to_string());
         error.about(name)
     })
 }
@@ -224,7 +232,7 @@ async fn whenever_assigned(
     };
     // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
-    let connected = connect(&mut route, &status, &stop).await;
+    let connected = stop.run_until_cancelled(Box::pin(connect(&mut route, &status))).await.transpose();
     // If another process owns this folder, the folder must keep naming the sides of that process.
     if let (Ok(Some(())), Ok(Some(_ownership))) = (&connected, owner::acquire(&route.local)) {
         route.local.save_sides(&route.sides());
@@ -256,42 +264,36 @@ async fn run_pipeline(
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
-    if connect_unless_halted(route, &status, &stop).await.map_err(named)?.is_none() {
-        return Ok(());
-    }
-    route.local.save_sides(&route.sides());
-    let (requests, mut repairs) = mpsc::channel(1);
-    let control = Server::bind(&route.local)?;
-    let owner = ownership.owner().clone();
-    let demotion = Some(mark::demotion(route, &owner));
-    if inspect(route).await.map_err(named)?.is_none() {
-        route.local.forget_complete();
-        route.local.save_differences(None);
-    }
-    let halt = stop.child_token();
-    let pipeline = work::pipeline(route, config, owner, takeover, status.clone(), halt.clone());
-    let pipeline = Pipeline { demotion, ..pipeline };
-    let over = CancellationToken::new();
-    let source = Arc::clone(&pipeline.source);
-    let serving = tokio::spawn(
-        control
-            .serve(Arc::new(RunHandler { status: status.clone(), requests, source, halt: halt.clone() }), over.clone()),
-    );
-    let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
-    let running = saving_progress(route, &status, running);
-    let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
-    let result = match opposed.map_or(result, Err) {
-        // End with an error, so that a supervisor restarts this process. If `promote` fails, the copy then stays up to
-        // date. `promote` is waiting, and cleans up at the source itself.
-        Ok(()) if halt.is_cancelled() && !stop.is_cancelled() => Err(Error::transient(PROMOTED)),
-        result => {
-            leave(route).await;
-            result
+    let (halt, (requests, mut repairs)) = (stop.child_token(), mpsc::channel(1));
+    let (control, router) = (Server::bind(&route.local)?, router(route, &status, &halt, requests));
+    // After `promote` has halted the pipeline, end with an error, so that a supervisor restarts this process. If
+    // `promote` fails, the copy then stays up to date.
+    let halted = || if stop.is_cancelled() { Ok(()) } else { Err(Error::transient(PROMOTED)) };
+    let work = async {
+        let Some(connected) = halt.run_until_cancelled(Box::pin(connect(route, &status))).await else {
+            return halted();
+        };
+        connected?;
+        route.local.save_sides(&route.sides());
+        if inspect(route).await?.is_none() {
+            route.local.forget_complete();
+            route.local.save_differences(None);
         }
+        let owner = ownership.owner().clone();
+        let demotion = Some(mark::demotion(route, &owner));
+        let pipeline =
+            Pipeline { demotion, ..work::pipeline(route, config, owner, takeover, status.clone(), halt.clone()) };
+        let running = Box::pin(pair::with_warnings(route, Box::pin(pipeline.run(&mut repairs))));
+        let running = saving_progress(route, &status, running);
+        let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
+        let result = opposed.map_or(result, Err);
+        // `promote` is waiting, and cleans up at the source itself.
+        if result.is_err() || stop.is_cancelled() {
+            leave(route).await;
+        }
+        result.and_then(|()| halted())
     };
-    over.cancel();
-    drop(serving.await);
-    result.map_err(named)
+    control.during(router, Box::pin(work)).await.map_err(named)
 }
 
 /// Cleans up at the source before the process stops, if the source answers at once.
@@ -325,46 +327,18 @@ async fn saving_progress<T>(route: &Route, status: &Shared, pipeline: impl Futur
     }
 }
 
-/// Calls [`connect`], but gives up if `promote` asks the pipeline to stop: a lost side may never answer.
-async fn connect_unless_halted(route: &mut Route, status: &Shared, stop: &CancellationToken) -> Result<Option<()>> {
-    let halt = CancellationToken::new();
-    let serving = Server::bind(&route.local)?.serve(Arc::new(ConnectHandler(halt.clone())), stop.clone());
-    tokio::select! {
-        biased;
-        () = halt.cancelled() => Err(Error::transient(PROMOTED)),
-        () = serving => Ok(None),
-        connected = connect(route, status, stop) => connected,
-    }
-}
-
-/// Answers requests on the control socket while the pipeline waits for its sides.
-struct ConnectHandler(CancellationToken);
-
-impl Handler for ConnectHandler {
-    fn handle(&self, request: Request) -> Fut<'_, Value> {
-        Box::pin(async move {
-            if request != Request::Stop {
-                return Err(Error::transient("the pipeline still waits for its source or its destination"));
-            }
-            self.0.cancel();
-            Ok(json!({}))
-        })
-    }
-}
-
-/// Asks both sides for their identity. Returns `None` if told to stop before they answer.
+/// Asks both sides for their identity.
 ///
 /// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
 /// restarts a process forever. Retries a refused login only if the pipeline has connected to the same sides before,
 /// because an operator is then probably changing passwords.
-async fn connect(route: &mut Route, status: &Shared, stop: &CancellationToken) -> Result<Option<()>> {
+async fn connect(route: &mut Route, status: &Shared) -> Result<()> {
     let mut tried = 0_u32;
     let has_connected = route.local.sides() == route.sides();
     loop {
         let connected = waiting("the source and the destination to answer", route.connect()).await;
         status.update(|status| {
-            status.state = State::Stopped;
-            status.reason = connected.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            status.reason = connected.as_ref().err().map(|error| Reason::Failed(error.to_string()));
         });
         let error = match connected {
             Err(error) if error.fault().is_transient() || (has_connected && error.fault().is_recoverable()) => error,
@@ -373,7 +347,7 @@ async fn connect(route: &mut Route, status: &Shared, stop: &CancellationToken) -
                 if tried > 0 {
                     tracing::info!(stream = %route.stream, "the source and the destination are now reachable");
                 }
-                return Ok(Some(()));
+                return Ok(());
             }
         };
         if tried.is_multiple_of(LOG_EVERY) {
@@ -384,43 +358,30 @@ async fn connect(route: &mut Route, status: &Shared, stop: &CancellationToken) -
             );
         }
         tried = tried.wrapping_add(1);
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => return Ok(None),
-            () = tokio::time::sleep(route.timing.periods.retry) => {}
-        }
+        tokio::time::sleep(route.timing.periods.retry).await;
     }
 }
 
-/// Answers requests on the control socket.
-struct RunHandler {
-    status: Shared,
+/// Returns the routes of the control socket. `requests` takes requests for a repair.
+fn router(
+    route: &Route,
+    status: &Shared,
+    halt: &CancellationToken,
     requests: mpsc::Sender<RepairRequest>,
-    source: Arc<dyn Source>,
-    halt: CancellationToken,
+) -> axum::Router {
+    let source = Arc::clone(&route.source.source);
+    let head = move || async move { control::answer(source.head().await.map(|head| remote_head::to_json(&head))) };
+    let repair = move || async move {
+        control::answer(repair(&requests).await.map(|tally| json!({ "repaired": tally.repaired() })))
+    };
+    control::router(status.clone(), halt.clone())
+        .route(Request::Head.path(), get(head))
+        .route(Request::Repair.path(), post(repair))
 }
 
-impl Handler for RunHandler {
-    fn handle(&self, request: Request) -> Fut<'_, Value> {
-        Box::pin(async move {
-            match request {
-                Request::Status => Ok(json!(View::from(&self.status.get()))),
-                Request::Stop => {
-                    self.halt.cancel();
-                    Ok(json!({}))
-                }
-                Request::Repair => Ok(json!({ "repaired": self.repair().await?.repaired() })),
-                Request::Head => Ok(remote_head::to_json(&self.source.head().await?)),
-            }
-        })
-    }
-}
-
-impl RunHandler {
-    async fn repair(&self) -> Result<Tally> {
-        let (asked, answer) = oneshot::channel();
-        let gone = || Error::transient(REPAIR_STOPPED);
-        self.requests.send(asked).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
-    }
+async fn repair(requests: &mpsc::Sender<RepairRequest>) -> Result<Tally> {
+    let (asked, answer) = oneshot::channel();
+    let gone = || Error::transient(REPAIR_STOPPED);
+    requests.send(asked).await.map_err(|_| gone())?;
+    answer.await.map_err(|_| gone())?
 }

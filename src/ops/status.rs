@@ -10,15 +10,17 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position, StreamRecord, WalkId};
 use driftless_engine::plan::{self, Plan};
-use driftless_engine::status::State;
+use driftless_engine::reason::Reason;
+use driftless_engine::status::Phase;
 use futures_util::future::join_all;
 
 use crate::config::{Config, Pipeline};
-use crate::ops::control::{self, Request};
+use crate::ops::control::{self, Process, Request};
 use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
-use crate::ops::view::{View, Views, positions, was_consistent};
+use crate::ops::view::{State, View, Views, positions, was_consistent};
 use crate::ops::{owner, promote, wall_clock};
 
 /// How often to poll the stream's record.
@@ -34,53 +36,51 @@ pub async fn status(config: &Config) -> (Views, Result<()>) {
     }
     for (name, result) in config.names().into_iter().zip(results) {
         pipelines.push(result.unwrap_or_else(|error| {
-            let reason = error.to_string();
+            let reason = Reason::Failed(error.to_string());
             first_error.get_or_insert(error);
-            View { name: name.to_owned(), state: "unknown".into(), reason, ..View::default() }
+            View::new(name, State::Unknown, [reason])
         }));
     }
     (Views { pipelines }, first_error.map_or(Ok(()), Err))
 }
 
-/// Returns the status that the running process reports; `None` if no process answers.
-pub(super) async fn ask(local: &Local, timeout: Duration) -> Result<Option<View>> {
-    let Ok(Some(answer)) = control::ask(local, Request::Status, timeout).await else { return Ok(None) };
-    let other = |_| Error::corrupt("cannot ask the running process: it runs another version of driftless; restart it");
-    serde_json::from_value(answer).map_err(other)
-}
-
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
-    if let Some(view) = ask(&route.local, route.timing.limits.status).await? {
-        return route.refuse_other_sides().map(|()| view);
-    }
+    let (state, of_process) = match control::status(&route.local, route.timing.limits.status).await? {
+        // Before its first claim, a process knows less than the destination's records.
+        Process::Answers(view) if view.state == State::Starting && view.epoch == 0 => {
+            (view.state, view.reasons.to_vec())
+        }
+        Process::Answers(view) => return route.refuse_other_sides().map(|()| *view),
+        Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
+        Process::Absent => (State::Stopped, Vec::new()),
+    };
     let (seen, head, mark) = tokio::join!(Seen::read(&route), head(&route), promote::mark::read(&route));
     let seen = seen?;
     if let Ok(Some(mark)) = mark {
         let at = jiff::Timestamp::from_microsecond(mark.at).map(|at| at.to_string()).unwrap_or_default();
-        let reason = format!("the destination was promoted at {at}: it is the live store now, and nothing is copied");
-        return Ok(View { name: pipeline.name.clone(), state: "promoted".into(), reason, ..View::default() });
+        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(at)]));
     }
     let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), head.as_ref().ok());
+    if state != State::Stopped {
+        view.state = state;
+        view.reasons = of_process
+            .into_iter()
+            .chain(view.reasons.iter().filter(|one| **one != Reason::NoProcess).cloned())
+            .collect();
+    }
     if let Some(topic) = &route.source.topic {
         view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
     }
     if let Some(record) = &seen.record
         && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
     {
-        view.state = remote_state(record, &route.scope.extent, view.consistent).to_owned();
-        view.reason = format!("run by another process, {}", record.owner.0);
+        view.state = remote_state(record, &route.scope.extent, view.consistent);
+        view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.0.clone())]);
     }
-    if let Some(found) = route.local.differences() {
-        view.reason.push_str(&format!("; {found}"));
-    }
-    let ended = route.local.end_reason();
-    if !ended.is_empty() && view.state == "stopped" {
-        view.reason.push_str(&format!("; the last process ended with: {ended}"));
-    }
-    if let Err(error) = head {
-        view.reason.push_str(&format!("; the source did not answer: {error}"));
-    }
+    view.reasons.extend(route.local.differences().map(Reason::Differs));
+    view.reasons.extend(route.local.end_reason().filter(|_| view.state == State::Stopped).map(Reason::Ended));
+    view.reasons.extend(head.err().map(|error| Reason::SourceFailed(error.to_string())));
     Ok(view)
 }
 
@@ -94,8 +94,8 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
 /// # Errors
 /// When the destination does not answer.
 pub(super) async fn is_running(route: &Route) -> Result<bool> {
-    if let Ok(Some(answer)) = control::ask(&route.local, Request::Status, route.timing.limits.status).await
-        && !matches!(answer["state"].as_str(), None | Some("standby" | "stopped"))
+    if let Ok(Process::Answers(view)) = control::status(&route.local, route.timing.limits.status).await
+        && !matches!(view.state, State::Standby | State::Stopped)
     {
         return Ok(true);
     }
@@ -142,12 +142,12 @@ fn next_step(record: &StreamRecord, extent: &str) -> Plan {
     plan::plan(&lanes, extent, false, record.foreign)
 }
 
-fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> &'static str {
+fn remote_state(record: &StreamRecord, extent: &str, covered: bool) -> State {
     match next_step(record, extent) {
-        Plan::Follow if covered => "following",
-        Plan::Follow => "catching_up",
-        Plan::Resync { generation } => State::of_resync(generation).0.word(),
-        Plan::Pin { .. } | Plan::Load { .. } => "snapshot",
+        Plan::Follow if covered => State::Following,
+        Plan::Follow => State::CatchingUp,
+        Plan::Resync { generation } => Phase::of_resync(generation).0.into(),
+        Plan::Pin { .. } | Plan::Load { .. } => State::Snapshot,
     }
 }
 
@@ -163,15 +163,13 @@ fn from_records(name: &str, extent: &str, record: Option<&StreamRecord>, head: O
     let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
     let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
     let was_consistent = covered || was_consistent(&frontier);
-    let reason = match record {
-        None => "nothing was copied yet",
-        Some(record) if is_copied_once(record) => "copied once; no process follows the source",
-        Some(_) if !was_consistent => "the copy is not complete; no process of this machine runs the pipeline",
-        Some(_) => "no process of this machine runs the pipeline",
+    let reasons = match record {
+        None => vec![Reason::NothingCopied],
+        Some(record) if is_copied_once(record) => vec![Reason::CopiedOnce],
+        Some(_) if !was_consistent => vec![Reason::Incomplete, Reason::NoProcess],
+        Some(_) => vec![Reason::NoProcess],
     };
     View {
-        name: name.to_owned(),
-        state: "stopped".into(),
         consistent: covered,
         was_consistent,
         lag_seconds: covered.then_some(0.0),
@@ -179,8 +177,7 @@ fn from_records(name: &str, extent: &str, record: Option<&StreamRecord>, head: O
         frontier: positions(&frontier),
         head: head.map(positions).unwrap_or_default(),
         epoch: record.map_or(0, |record| record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0)),
-        reason: reason.into(),
-        ..View::default()
+        ..View::new(name, State::Stopped, reasons)
     }
 }
 
@@ -218,10 +215,10 @@ mod tests {
         assert!(!behind.consistent);
         assert_eq!(behind.lag_seconds, None);
         let unfinished = view(Some(&record(&[("!snapshot/1", Position::Start), ("p", Position::at("2"))])));
-        assert!(!unfinished.consistent && unfinished.reason.contains("not complete"));
+        assert!(!unfinished.consistent && unfinished.reasons.to_string().contains("not complete"));
         let once = view(Some(&record(&[("!clone/1", Position::End), ("!loaded", Position::End)])));
-        assert!(!once.consistent && once.reason.contains("copied once"));
-        assert_eq!(view(None).reason, "nothing was copied yet");
+        assert!(!once.consistent && once.reasons.to_string().contains("copied once"));
+        assert_eq!(view(None).reasons.to_string(), "nothing was copied yet");
     }
 
     #[test]
@@ -232,7 +229,7 @@ mod tests {
             [("!snapshot/2", walked.clone()), ("!settled/2", walked.clone()), ("!loaded", walked.clone()), at];
         let whole = view(&settled);
         assert_eq!((whole.consistent, whole.was_consistent, whole.frontier.as_str()), (false, true, "p @2"));
-        assert!(!whole.reason.contains("not complete"), "{}", whole.reason);
+        assert!(!whole.reasons.to_string().contains("not complete"), "{}", whole.reasons);
         let replaced = [&settled[..], &[("!replaced", walked.clone())]].concat();
         let copied = [("!snapshot/1", begun.clone()), ("p", Position::at("2"))];
         // The copy was complete once, and a gap is being resynced.
@@ -241,7 +238,11 @@ mod tests {
         let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
         for marks in [&replaced[..], &copied, &resynced, &mixed] {
             let half = view(marks);
-            assert!(!half.was_consistent && half.reason.contains("not complete"), "{marks:?}: {}", half.reason);
+            assert!(
+                !half.was_consistent && half.reasons.to_string().contains("not complete"),
+                "{marks:?}: {}",
+                half.reasons
+            );
         }
     }
 }

@@ -9,7 +9,8 @@ use driftless_engine::clock::RealClock;
 use driftless_engine::diff::verify::Sides;
 use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Keep, Pipeline, Settings};
-use driftless_engine::status::{Shared, State};
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{Phase, Shared};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured, Snapshot};
@@ -81,6 +82,9 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
+            if waits {
+                status.update(|status| (status.phase, status.reason) = (Phase::Starting, None));
+            }
             return Ok(ownership);
         }
         if !waits {
@@ -91,8 +95,8 @@ pub(super) async fn own(local: &Local, status: &Shared, stop: &CancellationToken
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"
             );
             status.update(|status| {
-                status.state = State::Standby;
-                status.reason = format!("another process of this machine runs a pipeline of this name; {advice}");
+                status.phase = Phase::Standby;
+                status.reason = Some(Reason::Locked(advice));
             });
         }
         stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL)).await.ok_or_else(Error::stopped)?;

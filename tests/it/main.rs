@@ -38,6 +38,7 @@ mod secrets;
 mod seeded;
 mod silence;
 mod snapshots;
+mod states;
 mod stopping;
 mod strangers;
 mod users;

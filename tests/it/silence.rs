@@ -67,7 +67,7 @@ fn status_reports_an_unreachable_source_with_the_copys_state() {
     assert!(silent_seconds(why) >= Some(SILENCE), "{why}");
     assert!(why.contains(" s; everything that was received is in the copy"), "{why}");
     let table = site.run("status", &[]).stdout;
-    assert!(table.lines().any(|line| line.contains(" following ") && line.contains(" was ")), "{table}");
+    assert!(table.lines().any(|line| line.contains(" source_silent ") && line.contains(" was ")), "{table}");
     let lag = away["lag_seconds"].as_f64().unwrap();
     assert!(lag <= begun.elapsed().as_secs_f64() + 5.0, "{away}");
     source.run("update kv set value = 'planted-late' where key = '/apps/foo'");
@@ -96,7 +96,7 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     assert!(silent_seconds(first["reason"].as_str().unwrap()) >= Some(SILENCE), "{first}");
     let assert_away = |status: &Value| {
         let shown = json!([status["state"], status["consistent"], status["was_consistent"]]);
-        assert_eq!(shown, json!(["following", false, true]), "{status}");
+        assert_eq!(shown, json!(["source_silent", false, true]), "{status}");
         assert!(status["reason"].as_str().unwrap().starts_with("the source has not answered for "), "{status}");
     };
     assert_away(&first);

@@ -124,7 +124,17 @@ pub fn start_metrics() -> Result<PrometheusHandle> {
 }
 
 /// All values of the label `state` of `driftless_state`.
-const STATES: [&str; 6] = ["standby", "snapshot", "catching_up", "following", "gap", "stopped"];
+const STATES: [&str; 9] = [
+    "starting",
+    "source_silent",
+    "destination_stalled",
+    "standby",
+    "snapshot",
+    "catching_up",
+    "following",
+    "gap",
+    "stopped",
+];
 
 /// Updates the metrics about the state of a pipeline. Called when `/metrics` is read.
 pub fn pipeline(stream: &str, state: &str, lag_changes: Option<u64>, ready: bool) {

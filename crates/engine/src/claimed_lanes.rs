@@ -28,7 +28,8 @@ use crate::lane::patches::{Patches, Staged};
 use crate::lane::progress::Progress;
 use crate::lane::runner::{Runner, Signals};
 use crate::pipeline::{Mode, Pipeline};
-use crate::status::State;
+use crate::reason::Reason;
+use crate::status::Phase;
 use crate::{preflight, report};
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
@@ -126,6 +127,9 @@ impl<'a> ClaimedLanes<'a> {
             // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
             status.consistent &= before == Some(status.epoch);
             status.epoch = epoch;
+            if status.phase == Phase::Standby {
+                (status.phase, status.reason) = (Phase::Starting, None);
+            }
         });
         let limits = pipeline.sink.limits();
         let running = FuturesUnordered::new();
@@ -346,11 +350,11 @@ impl<'a> ClaimedLanes<'a> {
             || self.pipeline.clock.now() < since + self.pipeline.settings.timing.periods.linger
     }
 
-    pub(crate) fn set_state(&self, state: State, reason: &str) {
+    pub(crate) fn set_phase(&self, phase: Phase, reason: Reason) {
         self.pipeline.status.update(|status| {
-            status.state = state;
-            status.consistent &= !matches!(state, State::Snapshot | State::Gap);
-            reason.clone_into(&mut status.reason);
+            status.phase = phase;
+            status.consistent &= !matches!(phase, Phase::Snapshot | Phase::Gap);
+            status.reason = Some(reason);
         });
     }
 

@@ -24,6 +24,7 @@ pub mod phase;
 pub mod pipeline;
 pub mod plan;
 pub mod preflight;
+pub mod reason;
 pub mod report;
 pub mod retry;
 mod session;

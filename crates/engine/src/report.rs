@@ -15,7 +15,7 @@ use crate::status::{Shared, Status};
 pub struct LaneReport {
     pub(crate) stream: String,
     lane: u16,
-    status: Shared,
+    pub(crate) status: Shared,
     /// Whether the status says that the sink refuses commits.
     is_refused: bool,
     /// How many items the lane left out because their value is empty. The next two fields count the other reasons.

@@ -23,7 +23,8 @@ use crate::phase::gap::Gap;
 use crate::phase::{covered_tables, follow, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
-use crate::status::State;
+use crate::reason::Reason;
+use crate::status::Phase;
 use crate::{preflight, report};
 
 /// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
@@ -126,7 +127,7 @@ async fn run_phases(
     pipeline.demote(plan == Plan::Follow).await?;
     if let Plan::Load { generation } = plan {
         pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
-        claimed.set_state(State::Snapshot, "copying all rows");
+        claimed.set_phase(Phase::Snapshot, Reason::Copying);
         snapshot::run(claimed, generation).await?;
     }
     waiting(SETTLE, pipeline.sink.settle(&tables)).await?;
@@ -154,7 +155,7 @@ async fn pin(
     lanes: &[Checkpoint],
 ) -> Result<Vec<Arc<Table>>> {
     let pipeline = claimed.pipeline;
-    claimed.set_state(if resync { State::of_resync(generation).0 } else { State::Snapshot }, "preparing the source");
+    claimed.set_phase(if resync { Phase::of_resync(generation).0 } else { Phase::Snapshot }, Reason::Preparing);
     let scope = plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {
         // Remove the scope's mark first, so that the next session pins again if this one crashes. Otherwise the source

@@ -7,9 +7,14 @@ use std::time::Duration;
 use driftless_core::model::{Checkpoint, Micros};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::reason::Reason;
+
 /// What a pipeline is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum State {
+pub enum Phase {
+    /// Connects to both sides, and claims the stream.
+    #[default]
+    Starting,
     /// Another process owns the stream; this one waits.
     Standby,
     /// The first copy is under way.
@@ -21,29 +26,16 @@ pub enum State {
     /// The source has lost changes that the sink lacks; a resync is running.
     Gap,
     /// Not running.
-    #[default]
     Stopped,
 }
 
-impl State {
+impl Phase {
     /// Returns the state to show during a resync, and the reason for it. Generation 1 is a first copy into a
     /// destination that already held rows, so it is not shown as a gap.
-    pub fn of_resync(generation: u64) -> (Self, &'static str) {
+    pub fn of_resync(generation: u64) -> (Self, Reason) {
         match generation {
-            1 => (Self::Snapshot, "comparing the source with the data in the destination"),
-            _ => (Self::Gap, "comparing both sides and correcting the copy"),
-        }
-    }
-
-    /// Returns the name of the state in JSON, logs and metrics.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Standby => "standby",
-            Self::Snapshot => "snapshot",
-            Self::CatchingUp => "catching_up",
-            Self::Following => "following",
-            Self::Gap => "gap",
-            Self::Stopped => "stopped",
+            1 => (Self::Snapshot, Reason::Comparing),
+            _ => (Self::Gap, Reason::Resyncing),
         }
     }
 }
@@ -67,7 +59,7 @@ pub struct Status {
     /// Stream name.
     pub name: String,
     /// What the pipeline is doing.
-    pub state: State,
+    pub phase: Phase,
     /// Whether the sink equals a state that the source had, with nothing missing.
     pub consistent: bool,
     /// Whether the sink has been consistent at least once since the start.
@@ -78,9 +70,7 @@ pub struct Status {
     /// How far the source lags behind the original store, if the source is itself a copy, such as a topic. `lag` and
     /// `complete` include this delay.
     pub delay: Duration,
-    /// Whether the Kafka consumer group has assigned this stream to another process. That is normal, so this process
-    /// still reports that it is ready.
-    pub is_elsewhere: bool,
+
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
@@ -100,6 +90,8 @@ pub struct Status {
     pub walk: Walk,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
+    /// For how long the sink has confirmed no request. Zero until that exceeds `Limits::silence`.
+    pub stall: Duration,
     /// Whether to count it as `silence` if the source is slow to report its head. False while changes still arrive,
     /// because some sources report their head only after the stream has caught up.
     pub counts_silence: bool,
@@ -113,8 +105,8 @@ pub struct Status {
     pub repaired: u64,
     /// Number of changes since the start that were left out because the sink cannot hold their items.
     pub left_out: u64,
-    /// Why the pipeline is not ready, or what it waits for, in one sentence.
-    pub reason: String,
+    /// Why the pipeline is not ready, or what it waits for.
+    pub reason: Option<Reason>,
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
@@ -132,7 +124,7 @@ impl Status {
     /// `CatchingUp` otherwise.
     pub fn set_following(&mut self, settled: bool) {
         let has_all = self.lag.is_some_and(|lag| lag.is_zero()) || (!self.silence.is_zero() && self.drained);
-        self.state = if settled && has_all { State::Following } else { State::CatchingUp };
+        self.phase = if settled && has_all { Phase::Following } else { Phase::CatchingUp };
     }
 }
 
@@ -146,13 +138,15 @@ struct Inner {
     /// The data from which the lag is computed. All sessions share it, so that a new session does not reset the lag
     /// while the source is silent.
     lag: Mutex<Lag>,
+    /// Since when a request to the sink waits, if the sink has confirmed none since.
+    unconfirmed: Mutex<Option<Duration>>,
 }
 
 impl Shared {
     /// Creates the status of a stream that does not run yet.
     pub fn new(name: &str) -> Self {
         let status = Mutex::new(Status { name: name.to_owned(), ..Status::default() });
-        Self(Arc::new(Inner { status, lag: Mutex::default() }))
+        Self(Arc::new(Inner { status, ..Inner::default() }))
     }
 
     /// Returns a copy of the status.
@@ -168,6 +162,28 @@ impl Shared {
     /// Forgets the source's heads, because this process does not run the stream any more.
     pub fn forget_lag(&self) {
         *self.lag() = Lag::default();
+        *self.0.unconfirmed.lock() = None;
+    }
+
+    /// Waits for `request`, which is sent to the sink at the time `now`. Until a request succeeds, the sink counts as stalled
+    /// since then.
+    pub(crate) async fn confirmed<T, E>(
+        &self,
+        now: Duration,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        self.0.unconfirmed.lock().get_or_insert(now);
+        request.await.inspect(|_| *self.0.unconfirmed.lock() = None)
+    }
+
+    /// Returns for how long the sink has confirmed no request, or zero up to `limit`.
+    pub(crate) fn stall(&self, now: Duration, limit: Duration) -> Duration {
+        self.0
+            .unconfirmed
+            .lock()
+            .map(|since| now.saturating_sub(since))
+            .filter(|stall| *stall > limit)
+            .unwrap_or_default()
     }
 
     /// Returns the data to compute the lag.
@@ -176,7 +192,6 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Status> {
-        // If another thread has panicked while it held the lock, the status is still readable.
         self.0.status.lock()
     }
 }

@@ -10,9 +10,10 @@ use tokio::sync::mpsc;
 
 use crate::phase::copy_once::Copied;
 use crate::pipeline::{Pipeline, RepairRequest};
+use crate::reason::Reason;
 use crate::retry::{self, Reaction};
 use crate::standby::Standby;
-use crate::status::State;
+use crate::status::Phase;
 use crate::{preflight, report, session};
 
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
@@ -36,11 +37,11 @@ impl Pipeline {
             result => result,
         };
         let status = self.status.update(|status| {
-            status.state = State::Stopped;
+            status.phase = Phase::Stopped;
             status.consistent = false;
             // Clear the lag: it grows from here on, but no code updates it any more.
             status.lag = None;
-            status.reason = result.as_ref().err().map(Error::to_string).unwrap_or_default();
+            status.reason = result.as_ref().err().map(|error| Reason::Failed(error.to_string()));
             status.clone()
         });
         report::status(&report::Gauges::new(self.settings.stream.as_str()), &status);
@@ -81,11 +82,13 @@ impl Pipeline {
         }
     }
 
-    /// Keeps raising the reported lag while the source does not answer, even if no session is running.
+    /// Reports for how long either side has not answered, and raises the lag, even if no session is running.
     async fn track_silence(&self) -> std::convert::Infallible {
         let gauges = report::Gauges::new(self.settings.stream.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;
+            let stall = self.status.stall(self.clock.now(), self.settings.timing.limits.silence);
+            self.status.update(|status| status.stall = stall);
             let silence = self.status.lag().silence(self.clock.now(), self.settings.timing.limits.silence);
             if silence.is_zero() {
                 continue;
@@ -93,7 +96,7 @@ impl Pipeline {
             let status = self.status.update(|status| {
                 status.silence = if status.counts_silence { silence } else { Duration::ZERO };
                 status.lag = status.lag.map(|lag| lag.max(silence));
-                if matches!(status.state, State::CatchingUp | State::Following) {
+                if matches!(status.phase, Phase::CatchingUp | Phase::Following) {
                     status.set_following(status.consistent);
                 }
                 status.clone()
@@ -143,7 +146,7 @@ impl Pipeline {
             report::attempt_ended(stream, &error, failures, pause);
             self.status.update(|status| {
                 status.consistent &= reaction != Reaction::Resync;
-                status.reason = error.to_string();
+                status.reason = Some(Reason::Failed(error.to_string()));
             });
             self.pause(pause).await?;
         }
@@ -154,7 +157,7 @@ impl Pipeline {
         let mut standby = Standby::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
-            let record = self.sink.inspect(&self.settings.stream);
+            let record = self.status.confirmed(self.clock.now(), self.sink.inspect(&self.settings.stream));
             let record = waiting("the destination to say who owns the stream", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
@@ -170,8 +173,8 @@ impl Pipeline {
                 let owner = record.as_ref().map(|record| record.owner.0.clone()).unwrap_or_default();
                 report::standing_by(settings.stream.as_str(), &owner, settings.timing.limits.takeover);
                 self.status.update(|status| {
-                    status.state = State::Standby;
-                    status.reason = format!("owned by {owner}");
+                    status.phase = Phase::Standby;
+                    status.reason = Some(Reason::OwnedBy(owner));
                 });
             }
             // Publish the copy's checkpoint, because an operator may ask a standby for it.

@@ -5,7 +5,7 @@
 //! for leaked secrets covers the most verbose output.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -219,9 +219,11 @@ impl Site {
         let [pipeline] = &pipelines[..] else { return None };
         let mut socket = UnixStream::connect(pipeline.path().join("control.sock")).ok()?;
         socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
-        socket.write_all(b"{\"op\":\"status\"}\n").ok()?;
-        let line = BufReader::new(socket).lines().next()?.ok()?;
-        serde_json::from_str::<Value>(&line).ok()?.get("ok").cloned()
+        socket.write_all(b"GET /status HTTP/1.0\r\n\r\n").ok()?;
+        let answer = std::io::read_to_string(socket).ok()?;
+        let status: Value = serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()?;
+        // Of a process that is starting, the command says more.
+        (status["state"] != "starting").then_some(status)
     }
 
     /// Waits until `is` holds. On a timeout it fails with `what` and the log.

@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::status::State;
+use driftless_engine::reason::Reason;
+use driftless_engine::status::Phase;
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::Tally;
 use driftless_objects::store::{Object, find};
 use futures_util::TryStreamExt as _;
 
-use crate::ops::control::{self, Request};
+use crate::ops::control::{self, Process, Request};
 use crate::ops::objects::run::frontier;
 use crate::ops::objects::{ObjectRoute, check, difference};
 use crate::ops::outcome::{Copied, Verified};
 use crate::ops::promote::{self, Receipt, Source};
-use crate::ops::view::{View, positions};
+use crate::ops::view::{State, View, positions};
 use crate::ops::{owner, status, wall_clock};
 
 /// LIMIT: how long `verify` waits for a running pipeline to append the newest lines of a log file.
@@ -26,7 +27,7 @@ const LOG_LAG: Duration = Duration::from_secs(5);
 async fn copy_all(route: &ObjectRoute, tally: &mut Tally) -> Result<()> {
     let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
-    route.status.update(|status| status.state = State::Snapshot);
+    route.status.update(|status| status.phase = Phase::Snapshot);
     route.pass(tally, &|_| {}).await?;
     route.local.save_complete(begun);
     route.local.save_cursor("");
@@ -73,7 +74,7 @@ pub async fn verify(
     contents: bool,
 ) -> Result<(Verified, Vec<(&'static str, String)>)> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
-    let live = status::ask(&route.local, route.timing.limits.status).await?.is_some();
+    let live = matches!(control::status(&route.local, route.timing.limits.status).await?, Process::Answers(_));
     check::refuse_sides(route).await?;
     if repair && !live {
         repaired = copy_alone(route).await?;
@@ -145,19 +146,19 @@ async fn compare(route: &ObjectRoute, contents: bool, tally: &mut Tally) -> Resu
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
 pub async fn status(route: &ObjectRoute) -> Result<View> {
-    if let Some(view) = status::ask(&route.local, route.timing.limits.status).await? {
-        return Ok(view);
-    }
-    let (complete, ended) = (route.local.complete().filter(|_| route.has_same_sides()), route.local.end_reason());
-    let mut reason = "no process of this machine runs the pipeline".to_owned();
-    if complete.is_none() {
-        reason += ", and none has completed the copy";
-    }
-    if !ended.is_empty() {
-        reason += &format!("; the last process ended with: {ended}");
-    }
-    let (name, frontier) = (route.pipeline.name.clone(), positions(&frontier(complete)));
-    Ok(View { name, state: "stopped".into(), was_consistent: complete.is_some(), frontier, reason, ..View::default() })
+    let (state, reason) = match control::status(&route.local, route.timing.limits.status).await? {
+        Process::Answers(view) => return Ok(*view),
+        Process::Unresponsive => (State::Unresponsive, Reason::Unresponsive),
+        Process::Absent => (State::Stopped, Reason::NoProcess),
+    };
+    let complete = route.local.complete().filter(|_| route.has_same_sides());
+    let reasons = [
+        Some(reason),
+        complete.is_none().then_some(Reason::NeverCompleted),
+        route.local.end_reason().map(Reason::Ended),
+    ];
+    let view = View::new(&route.pipeline.name, state, reasons.into_iter().flatten());
+    Ok(View { was_consistent: complete.is_some(), frontier: positions(&frontier(complete)), ..view })
 }
 
 /// Asks both sides whether `promote` can copy the last objects.

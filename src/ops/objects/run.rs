@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use driftless_core::backoff;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, time};
-use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
+use driftless_engine::reason::Reason;
 use driftless_engine::report::{self, Gauges};
-use driftless_engine::status::{Shared, State};
+use driftless_engine::status::{Phase, Shared};
 use driftless_objects::layout::Layout;
 use driftless_objects::pass::{Tally, pass};
 use driftless_objects::transfer::Copier;
@@ -20,16 +20,14 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::ops::control::{Handler, Request, Server};
+use crate::ops::control::{Request, Server};
 use crate::ops::objects::announcements::{Announcements, Check};
 use crate::ops::objects::schedule::{Announced, DAY, Listing, Schedule};
 use crate::ops::objects::{ObjectRoute, difference};
 use crate::ops::run::PROMOTED;
-use crate::ops::view::View;
-use crate::ops::{wall_clock, work};
+use crate::ops::{control, wall_clock, work};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -75,10 +73,13 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: Cancel
     route.local.save_end_reason("");
     let halt = CancellationToken::new();
     let schedule = Arc::new(Mutex::new(Schedule::new(route.copier.layout, route.pipeline.list_every)));
-    let serving = Server::bind(&route.local)?.serve(
-        Arc::new(RunHandler { status: route.status.clone(), halt: halt.clone(), schedule: Arc::clone(&schedule) }),
-        CancellationToken::new(),
-    );
+    let listed = Arc::clone(&schedule);
+    // The client has copied the missing objects itself. A listing brings the status up to date.
+    let repair = axum::routing::post(move || async move {
+        listed.lock().force_full_listing();
+        axum::Json(())
+    });
+    let router = control::router(route.status.clone(), halt.clone()).route(Request::Repair.path(), repair);
     let ending = async {
         tokio::select! {
             biased;
@@ -86,12 +87,7 @@ pub async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: Cancel
             () = halt.cancelled() => Err(Error::transient(PROMOTED)),
         }
     };
-    let ended = tokio::select! {
-        ended = Box::pin(follow(route, announcer, &schedule, ending)) => ended,
-        () = serving => Ok(()),
-    };
-    route.status.update(|status| status.state = State::Stopped);
-    ended
+    Server::bind(&route.local)?.during(router, Box::pin(follow(route, announcer, &schedule, ending))).await
 }
 
 async fn follow(
@@ -134,7 +130,7 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
                 failures += 1;
                 pause_after(route, &error, failures, route.timing.periods.retry).await;
             }
-            connected => return connected.inspect(|()| route.status.update(|status| status.reason.clear())),
+            connected => return connected.inspect(|()| route.status.update(|status| status.reason = None)),
         }
     }
 }
@@ -142,7 +138,7 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
 /// Reports a failure, and pauses before the retry.
 async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
     let pause = backoff::pause(Duration::from_millis(500), longest, failures);
-    route.status.update(|status| status.reason = error.to_string());
+    route.status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
     report::objects_failed(&route.pipeline.name, error, failures);
     tokio::time::sleep(pause).await;
 }
@@ -159,7 +155,7 @@ impl Follower<'_> {
 
     /// Returns whether another process copies the audit events. Then that process also copies the recordings.
     fn stands_by(&self) -> bool {
-        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().state == State::Standby)
+        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().phase == Phase::Standby)
     }
 
     /// Returns the progress in copying announced recordings. Returns `None` unless an audit pipeline announces
@@ -171,7 +167,7 @@ impl Follower<'_> {
         let until = status.complete.map(|complete| backlog.oldest.map_or(complete, |oldest| oldest.min(complete)));
         // After a gap, a resync copies events without announcing them.
         let losses = status.gaps + backlog.dropped;
-        matches!(status.state, State::CatchingUp | State::Following).then_some(Announced { losses, until })
+        matches!(status.phase, Phase::CatchingUp | Phase::Following).then_some(Announced { losses, until })
     }
 
     /// Runs each listing when it is due. Never returns.
@@ -224,7 +220,7 @@ impl Follower<'_> {
             pause_after(route, &error, failures, if is_up { max_age } else { max_age.min(route.timing.periods.retry) })
                 .await;
         }
-        route.status.update(|status| status.reason.clear());
+        route.status.update(|status| status.reason = None);
         if !route.local.cursor().is_empty() {
             route.local.save_cursor("");
         }
@@ -305,11 +301,11 @@ impl Follower<'_> {
                 (status.complete, status.frontier) = (complete, frontier(complete));
                 (status.consistent, status.lag, status.lag_changes) =
                     (complete.is_some(), complete.map(late), Some(open));
-                status.state = match status.lag {
-                    _ if stands_by => State::Standby,
-                    None => State::Snapshot,
-                    Some(lag) if lag.as_secs() > 0 || open > 0 => State::CatchingUp,
-                    Some(_) => State::Following,
+                status.phase = match status.lag {
+                    _ if stands_by => Phase::Standby,
+                    None => Phase::Snapshot,
+                    Some(lag) if lag.as_secs() > 0 || open > 0 => Phase::CatchingUp,
+                    Some(_) => Phase::Following,
                 };
                 report::status(&gauges, status);
             });
@@ -319,32 +315,5 @@ impl Follower<'_> {
             }
             tokio::time::sleep(POLL).await;
         }
-    }
-}
-
-/// Answers requests on the control socket.
-struct RunHandler {
-    status: Shared,
-    halt: CancellationToken,
-    schedule: Arc<Mutex<Schedule>>,
-}
-
-impl Handler for RunHandler {
-    fn handle(&self, request: Request) -> Fut<'_, Value> {
-        Box::pin(async move {
-            match request {
-                Request::Status => Ok(json!(View::from(&self.status.get()))),
-                Request::Stop => {
-                    self.halt.cancel();
-                    Ok(json!({}))
-                }
-                // The client has copied the missing objects itself. A listing brings the status up to date.
-                Request::Repair => {
-                    self.schedule.lock().force_full_listing();
-                    Ok(json!({}))
-                }
-                Request::Head => Err(Error::config("cannot report a position: this pipeline copies objects")),
-            }
-        })
     }
 }

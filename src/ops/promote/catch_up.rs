@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
-use driftless_engine::status::{Shared, State, Status};
+use driftless_engine::status::{Phase, Shared, Status};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
@@ -203,7 +203,7 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Lim
     let mut timeout = limits.progress;
     while since.elapsed() < timeout {
         let status = shared.get();
-        let is_open = matches!(status.state, State::CatchingUp | State::Following);
+        let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
         timeout = match goal {
             Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             Goal::Head(_) | Goal::Journal(_) => limits.progress,
@@ -211,7 +211,7 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Lim
         if goal.is_reached(&status) {
             return Ok(());
         }
-        if status.state == State::Standby {
+        if status.phase == Phase::Standby {
             // A supervisor has started the stopped process again.
             drop(control::ask(local, Request::Stop, limits.answer).await);
         }
@@ -221,7 +221,7 @@ async fn wait_for_goal(local: &Local, shared: &Shared, goal: &Goal, limits: &Lim
         }
         tokio::time::sleep(POLL).await;
     }
-    let why = crate::ops::view::reason(&shared.get());
+    let why = crate::ops::view::reasons(&shared.get()).to_string();
     let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
     let seconds = timeout.as_secs();
     Err(Error::transient(format!("cannot copy the last changes: nothing has arrived for {seconds} s: {why}")))

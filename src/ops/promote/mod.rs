@@ -16,6 +16,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Layout, Micros, Promotion, StreamRecord, time};
+use driftless_engine::reason::Reason;
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
@@ -27,6 +28,7 @@ use crate::config::{Config, Pipeline};
 pub(super) use crate::ops::promote::catch_up::own;
 use crate::ops::promote::catch_up::{catch_up, stop_others};
 use crate::ops::promote::seal::{drop_slot, release, seal};
+use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::was_consistent;
@@ -147,9 +149,10 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
         _ if view.was_consistent => {}
         Some(record) if status::is_copied_once(record) => receipt.warnings.extend(is_lost.then(|| STALE.to_owned())),
         None if is_lost && is_cluster => receipt.warnings.push(STALE.to_owned()),
-        // Some reasons from `status.rs` and `view.rs` already begin with "the copy is not complete".
-        _ if view.reason.starts_with("the copy is") => receipt.refusals.push(view.reason),
-        _ => receipt.refusals.push(format!("the copy is not complete: {}", view.reason)),
+        _ => {
+            let why: Reasons = view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
+            receipt.refusals.push(format!("the copy is not complete: {why}"));
+        }
     }
     if is_lost && seen.is_run_elsewhere(&route, route.timing.limits.long_owner_watch()).await? {
         let why = "a driftless process on another machine runs this pipeline; run `promote` there";

@@ -200,6 +200,8 @@ impl Runner {
     async fn wait_for_answer(&mut self, unsent: usize) -> Result<()> {
         let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
         while let Some(answer) = self.answers.pop_front() {
+            let status = self.report.status.clone();
+            let answer = Box::pin(status.confirmed(self.clock.now(), answer));
             let answer = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer);
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.heartbeat.during(answer);

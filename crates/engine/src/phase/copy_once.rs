@@ -21,7 +21,8 @@ use crate::flow::resync_handoff::Handoff;
 use crate::phase::resync::{Comparer, OnPage, all_ranges, swept_ranges};
 use crate::phase::snapshot;
 use crate::pipeline::Pipeline;
-use crate::status::State;
+use crate::reason::Reason;
+use crate::status::Phase;
 use crate::{plan, preflight, report};
 
 /// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
@@ -53,7 +54,7 @@ pub struct Copied {
 /// Copies everything once.
 pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Copied> {
     let pipeline = claimed.pipeline;
-    claimed.set_state(State::Snapshot, "copying");
+    claimed.set_phase(Phase::Snapshot, Reason::Copying);
     let newest = plan::newest_clone(lanes);
     let (last, mark) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
     let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&mark) && *lane.get(&mark) == Position::Start);

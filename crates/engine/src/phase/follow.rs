@@ -17,7 +17,7 @@ use crate::phase::resync::Comparer;
 use crate::phase::{covered_tables, snapshot};
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::plan::{self, Plan};
-use crate::status::State;
+use crate::status::Phase;
 use crate::{preflight, report};
 
 /// How close the sink is to being consistent.
@@ -133,8 +133,8 @@ impl<'p> SideTasks<'p> {
         let is_marked = frontier.names(&StreamMark::Table("").id());
         let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, is_marked));
         let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
-            let (state, reason) = State::of_resync(generation);
-            claimed.set_state(state, reason);
+            let (state, reason) = Phase::of_resync(generation);
+            claimed.set_phase(state, reason);
             let resync: Fut<'p, Tally> = Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
             (Some(resync), Consistency::Walking { generation })
         } else {
@@ -268,8 +268,8 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     preflight::refuse_empty_or_other_source(pipeline).await?;
     let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
     let generation = last + 1;
-    let (state, reason) = State::of_resync(generation);
-    claimed.set_state(state, reason);
+    let (state, reason) = Phase::of_resync(generation);
+    claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
     report::consistency(pipeline.settings.stream.as_str(), false);
     let walk = WalkId::Snapshot(generation);
@@ -364,16 +364,14 @@ fn declare_consistent(claimed: &mut ClaimedLanes<'_>, consistency: &mut Consiste
 
 fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
     claimed.pipeline.status.update(|status| {
-        let mut reason = "";
+        status.reason = None;
         if let Consistency::Walking { generation } = consistency {
-            (status.state, reason) = State::of_resync(*generation);
+            let (phase, reason) = Phase::of_resync(*generation);
+            (status.phase, status.reason) = (phase, Some(reason));
         } else {
             // A consistent copy stays consistent while the source does not answer, even if a new session begins.
             let is_away = status.consistent && !status.silence.is_zero();
             status.set_following(matches!(consistency, Consistency::Done) || is_away);
-        }
-        if status.reason != reason {
-            reason.clone_into(&mut status.reason);
         }
     });
 }

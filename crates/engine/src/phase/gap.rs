@@ -3,7 +3,8 @@
 use driftless_core::model::Checkpoint;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::status::State;
+use crate::reason::Reason;
+use crate::status::Phase;
 use crate::{plan, report};
 
 /// A suspected gap: the source has refused to continue from a position. The next session treats it as a gap only if the
@@ -35,9 +36,9 @@ impl ClaimedLanes<'_> {
         }
         self.pipeline.status.update(|status| {
             status.gaps += u64::from(!gap.reported);
-            status.state = State::Gap;
+            status.phase = Phase::Gap;
             status.consistent = false;
-            status.reason.clone_from(&gap.why);
+            status.reason = Some(Reason::Gap(gap.why.clone()));
         });
     }
 }

@@ -14,7 +14,7 @@ use driftless_core::timing::Timing;
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::{Mode, Pipeline, RepairRequest, Settings};
 use driftless_engine::plan;
-use driftless_engine::status::{Shared, State, Status};
+use driftless_engine::status::{Phase, Shared, Status};
 use driftless_testkit::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -297,9 +297,9 @@ impl Run {
         let is_recorded = || record.as_ref().is_some_and(|record| plan::was_consistent(&record.checkpoints()));
         self.oracle.look()?;
         for process in &mut self.processes {
-            let told = process.status.update(|status| (status.consistent, status.state, status.gaps, status.epoch));
+            let told = process.status.update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
             let (consistent, state, gaps, its_epoch) = told;
-            if consistent && state == State::Gap {
+            if consistent && state == Phase::Gap {
                 return Err(format!("P6: process {} reports a consistent copy during a gap", process.pid));
             }
             let owns = process.fresh && Some(its_epoch) == epoch;
@@ -702,7 +702,7 @@ impl Run {
         let why = self.oracle.equal().err().unwrap_or_else(|| "both are equal".into());
         let status = |process: &Process| {
             let status = process.status.get();
-            format!("{:?}, consistent {}, at {}, {}", status.state, status.consistent, status.frontier, status.reason)
+            format!("{:?}, consistent {}, at {}, {:?}", status.phase, status.consistent, status.frontier, status.reason)
         };
         let status: Vec<_> = self.processes.iter().map(status).collect();
         let free = self.world.pool().map(|pool| (pool.free(), pool.count()));
@@ -717,7 +717,7 @@ impl Run {
         let [process] = &self.processes[..] else { return false };
         let epoch = self.sink.record(&self.stream).and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
         let follows =
-            |status: &mut Status| status.consistent && status.state == State::Following && Some(status.epoch) == epoch;
+            |status: &mut Status| status.consistent && status.phase == Phase::Following && Some(status.epoch) == epoch;
         if !process.status.update(follows) {
             return false;
         }

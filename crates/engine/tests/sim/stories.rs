@@ -9,7 +9,7 @@ use std::time::Duration;
 use driftless_core::model::{PartitionId, Position, StreamId};
 use driftless_engine::clock::Clock as _;
 use driftless_engine::plan;
-use driftless_engine::status::State;
+use driftless_engine::status::Phase;
 use driftless_testkit::memory::{Body, Outcome, Plan, Script, Site, Write};
 
 use crate::run::Run;
@@ -122,7 +122,7 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.until_equal();
     let waiting = run.start("second", false);
     run.until("the second process is standing by", |run| {
-        run.status(waiting).is_some_and(|status| status.state == State::Standby)
+        run.status(waiting).is_some_and(|status| status.phase == Phase::Standby)
     });
     run.sink.plan(script(&[(Site::Stage, Outcome::Hold)]));
     run.world.transact(
@@ -300,7 +300,7 @@ fn suspended_owner_is_fenced_when_it_resumes() {
     }
     run.freeze_one(first, true);
     let second = run.start("second", false);
-    let stands_by = |run: &mut Run| run.status(second).is_some_and(|status| status.state == State::Standby);
+    let stands_by = |run: &mut Run| run.status(second).is_some_and(|status| status.phase == Phase::Standby);
     run.until("the second process is standing by", stands_by);
     run.until("the second process has taken over", |run| run.status(second).is_some_and(|status| status.consistent));
     put(&run, "/k", "newer");
@@ -322,7 +322,7 @@ fn second_process_stands_by_until_the_first_dies() {
     let begun = run.now();
     run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
     let standby = run.status(second).unwrap();
-    assert_eq!(standby.state, State::Standby);
+    assert_eq!(standby.phase, Phase::Standby);
     assert!(!standby.frontier.tail().is_empty(), "the status of a standby must show what the copy holds");
     assert!(run.status(first).is_some_and(|status| status.consistent));
     run.kill(first);
@@ -341,14 +341,14 @@ fn one_standby_takes_over_and_the_other_keeps_waiting() {
     let first = run.start("first", false);
     run.until_equal();
     let others = [run.start("second", false), run.start("third", false)];
-    let is = |run: &Run, pid, state| run.status(pid).is_some_and(|status| status.state == state);
-    run.until("both processes are standing by", |run| others.iter().all(|pid| is(run, *pid, State::Standby)));
+    let is = |run: &Run, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
+    run.until("both processes are standing by", |run| others.iter().all(|pid| is(run, *pid, Phase::Standby)));
     run.sink.plan(Always(&[Site::Claim], Outcome::Slow(200)));
     run.kill(first);
-    run.until("one process has taken over", |run| others.iter().any(|pid| is(run, *pid, State::Following)));
+    run.until("one process has taken over", |run| others.iter().any(|pid| is(run, *pid, Phase::Following)));
     let begun = run.now();
     run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
-    for state in [State::Following, State::Standby] {
+    for state in [Phase::Following, Phase::Standby] {
         assert_eq!(others.iter().filter(|pid| is(&run, **pid, state)).count(), 1, "{state:?}");
     }
     run.sink.plan(script(&[]));

@@ -1,0 +1,92 @@
+//! The one place where a [`Reason`] becomes a sentence, so that `status`, the page and the log agree.
+
+use std::fmt;
+
+use driftless_engine::reason::Reason;
+use serde::ser::SerializeStruct as _;
+use serde::{Deserialize, Serialize, Serializer};
+
+/// Why a pipeline is in its state, the most important reason first. In JSON, `reasons` has the values, and `reason` their
+/// sentences.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Reasons {
+    reasons: Vec<Reason>,
+}
+
+impl std::ops::Deref for Reasons {
+    type Target = [Reason];
+
+    fn deref(&self) -> &[Reason] {
+        &self.reasons
+    }
+}
+
+impl FromIterator<Reason> for Reasons {
+    fn from_iter<I: IntoIterator<Item = Reason>>(reasons: I) -> Self {
+        Self { reasons: reasons.into_iter().collect() }
+    }
+}
+
+impl Extend<Reason> for Reasons {
+    fn extend<I: IntoIterator<Item = Reason>>(&mut self, more: I) {
+        self.reasons.extend(more);
+    }
+}
+
+impl Serialize for Reasons {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_struct("Reasons", 2)?;
+        fields.serialize_field("reason", &self.to_string())?;
+        fields.serialize_field("reasons", &self.reasons)?;
+        fields.end()
+    }
+}
+
+impl fmt::Display for Reasons {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.iter().map(sentence).collect::<Vec<_>>().join("; "))
+    }
+}
+
+fn sentence(reason: &Reason) -> String {
+    match reason {
+        Reason::Gap(text)
+        | Reason::Failed(text)
+        | Reason::Refused(text)
+        | Reason::Problem(text)
+        | Reason::Waiting(text)
+        | Reason::Differs(text) => text.clone(),
+        Reason::Unwritten(1) => "1 change was received and is not in the copy yet".into(),
+        Reason::Preparing => "preparing the source".into(),
+        Reason::Copying => "copying all rows".into(),
+        Reason::Comparing => "comparing the source with the data in the destination".into(),
+        Reason::Resyncing => "comparing both sides and correcting the copy".into(),
+        Reason::OwnedBy(owner) => format!("owned by {owner}"),
+        Reason::Locked(remedy) => format!("another process of this machine runs a pipeline of this name; {remedy}"),
+        Reason::Assigned => "the consumer group has assigned this partition to this process".into(),
+        Reason::AssignedElsewhere => "another process applies this partition".into(),
+        Reason::SourceSilent(seconds) => format!("the source has not answered for {seconds} s"),
+        Reason::Drained => "everything that was received is in the copy".into(),
+        Reason::Draining => "what was received is still being written to the copy".into(),
+        Reason::DestinationStalled(seconds) => format!("the destination has confirmed nothing for {seconds} s"),
+        Reason::TopicBehind(seconds) => {
+            format!("the topic is {seconds} s behind its source; check the pipeline that fills it")
+        }
+        Reason::Unwritten(changes) => format!("{changes} changes were received and are not in the copy yet"),
+        Reason::Unsettled => "the copy is not complete until it has the newest change of the source".into(),
+        Reason::Unconfirmed => "waiting for the source to report its newest position".into(),
+        Reason::Unread => "the source has changes that have not arrived yet".into(),
+        Reason::NothingCopied => "nothing was copied yet".into(),
+        Reason::CopiedOnce => "copied once; no process follows the source".into(),
+        Reason::Incomplete => "the copy is not complete".into(),
+        Reason::NeverCompleted => "none has completed the copy".into(),
+        Reason::NoProcess => "no process of this machine runs the pipeline".into(),
+        Reason::Unresponsive => "the process that runs the pipeline does not answer; restart it".into(),
+        Reason::RunElsewhere(owner) => format!("run by another process, {owner}"),
+        Reason::Ended(error) => format!("the last process ended with: {error}"),
+        Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
+        Reason::Promoted(at) => {
+            format!("the destination was promoted at {at}: it is the live store now, and nothing is copied")
+        }
+    }
+}

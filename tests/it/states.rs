@@ -1,0 +1,102 @@
+//! Each state has one name, wherever an operator or a probe looks, and the probes stay reachable.
+
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::teleport::{PgDb, SqliteDb};
+use driftless_testkit::until::PATIENCE;
+use driftless_testkit::{pg, port};
+
+use crate::promote::cluster_items;
+
+/// A pipeline that has caught up, from SQLite to `dst` or to another SQLite file.
+fn following(hint: &str, dst: Option<String>, timing: &str) -> (Site, SocketAddr, Running) {
+    let (site, listen) = (Site::new(hint, ""), port::address());
+    let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
+    let dst = dst.unwrap_or_else(|| SqliteDb::at(site.folder().join("dst")).yaml());
+    site.configure(&format!("name: a\nlisten: {listen}\nsrc: {src}\ndst: {dst}\n"));
+    site.timing(timing);
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    (site, listen, running)
+}
+
+fn assert_shown_everywhere(site: &Site, listen: SocketAddr, state: &str) {
+    site.until(state, PATIENCE, |status| status["state"] == state);
+    site.wait("the pipeline is not ready", PATIENCE, || get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503"));
+    for (shown, wanted) in [
+        (site.run("status", &[]).stdout, format!(" {state} ")),
+        (get(listen, "/").unwrap(), format!(">{state}<")),
+        (get(listen, "/metrics").unwrap(), format!("state=\"{state}\"}} 1")),
+    ] {
+        assert!(shown.contains(&wanted), "{shown}");
+    }
+}
+
+#[test]
+fn a_lost_source_has_one_name_and_a_promoted_replica_is_not_called_inconsistent() {
+    let (site, listen, _running) = following("state-source", None, "silence=4s");
+    std::fs::rename(site.folder().join("src"), site.folder().join("away")).unwrap();
+    assert_shown_everywhere(&site, listen, "source_silent");
+    site.done("promote", &["--source-lost"]);
+    let table = site.run("status", &[]).stdout;
+    assert!(table.lines().nth(1).unwrap().split_whitespace().eq(["a", "promoted", "-", "-", "-"]), "{table}");
+}
+
+#[test]
+fn a_silent_destination_is_not_ready_although_the_source_is_quiet() {
+    let sink = PgDb::empty(pg::primary(), "stalled");
+    let way = Proxy::to(sink.server.port);
+    let (site, listen, _running) = following("state-sink", Some(sink.yaml_by(way.port)), "silence=2s");
+    way.set(Weather::Silent);
+    assert_shown_everywhere(&site, listen, "destination_stalled");
+    way.set(Weather::Cut);
+    way.set(Weather::Fair);
+    site.wait("the pipeline is ready again", PATIENCE, || get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn a_frozen_process_is_not_called_stopped() {
+    let (site, _, running) = following("state-frozen", None, "status=1s");
+    running.freeze_between_transactions();
+    let status = site.status();
+    assert!(status["state"] == "unresponsive" && status["was_consistent"] == true, "{status}");
+    running.kill();
+    assert_eq!(site.status()["state"], "stopped");
+}
+
+#[test]
+fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
+    let (_site, listen, _running) = following("state-probes", None, "tick=200ms");
+    let code = |host: &str| {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-s",
+            "--noproxy",
+            "*",
+            "-m",
+            "60",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            "-H",
+            &format!("Host: {host}"),
+        ]);
+        String::from_utf8(curl.arg(format!("http://{listen}/livez")).output().unwrap().stdout).unwrap()
+    };
+    // Some ask for more than the kernel buffers, and never read. Others never finish their request.
+    let flood = "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(2_000);
+    let hang = |text: &str| {
+        let mut client = TcpStream::connect(listen).unwrap();
+        client.set_nonblocking(true).unwrap();
+        drop(client.write(text.as_bytes()));
+        client
+    };
+    let _clients = ([&flood[..]; 70].map(hang), ["GET /"; 70].map(hang));
+    assert_eq!(["localhost:1", "127.0.0.1", "[::1]:9464"].map(code), ["200"; 3]);
+    assert_eq!(["evil.example", "localhost.evil.example:9464"].map(code), ["421"; 2]);
+}
