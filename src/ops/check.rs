@@ -124,7 +124,7 @@ impl Findings {
     }
 
     async fn check_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
-        if let Err(error) = route.local.may_make() {
+        if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
         self.check_side("src", &*route.source.inspector).await;

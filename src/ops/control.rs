@@ -8,22 +8,20 @@
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, Result};
 use driftless_engine::status::Shared;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::ops::local::Local;
+use crate::ops::local::{Local, unusable};
 use crate::ops::serve::serve;
 use crate::ops::view::View;
 
@@ -97,9 +95,7 @@ impl Server {
     /// Config, if the socket cannot be created.
     pub fn bind(local: &Local) -> Result<Self> {
         let path = local.file(SOCKET);
-        let failed = |error: std::io::Error| {
-            Error::config(format!("cannot listen on {}: {}; choose another `state_dir`", path.display(), error.kind()))
-        };
+        let failed = |error| unusable("listen on", &path, error);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}

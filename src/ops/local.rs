@@ -6,12 +6,14 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Fault, Result, is_full};
 use driftless_core::model::Micros;
 use rustix::fs::{Access, OFlags};
+use rustix::io::Errno;
+use rustix::process::geteuid;
 
 /// Name of the file with the error that ended the stream's last process.
 const ENDED: &str = "ended";
@@ -60,7 +62,7 @@ impl Local {
     /// Config, with the name of the directory.
     pub fn make(&self) -> Result<()> {
         self.refuse_links()?;
-        let wrong = |error: std::io::Error| self.refused(error.kind());
+        let wrong = |error: std::io::Error| self.refused(error);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
         // Only the stream's own directory: `state_dir` itself may be shared with other users.
         std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
@@ -72,19 +74,26 @@ impl Local {
     /// Those of [`Local::make`].
     pub fn may_make(&self) -> Result<()> {
         // Make the path absolute: the last ancestor of a relative path is empty, and no such folder exists.
-        let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error.kind()))?;
+        let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error))?;
         let there = dir.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&dir);
         let may = rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK);
-        may.map_err(|error| self.refused(std::io::Error::from(error).kind()))
+        match there.metadata() {
+            // `make` changes the mode of an existing folder, which only its owner may, and on a writable file system.
+            Ok(found) if there == dir && found.is_dir() && may != Err(Errno::ROFS) => {
+                let is_ours = geteuid().is_root() || geteuid().as_raw() == found.uid();
+                if is_ours { Ok(()) } else { Err(self.refused(Errno::PERM.into())) }
+            }
+            _ => may.map_err(|error| self.refused(error.into())),
+        }
     }
 
-    fn refused(&self, why: std::io::ErrorKind) -> Error {
-        let dir = self.0.display();
+    fn refused(&self, error: std::io::Error) -> Error {
+        let (dir, why) = (self.0.display(), error.kind());
         if why == std::io::ErrorKind::PermissionDenied && self.0.is_dir() {
             let advice = "give it to the user who runs driftless, with `chown -R`, or choose another `state_dir`";
             return Error::config(format!("cannot use {dir}: {why}; {advice}"));
         }
-        refused(format!("cannot create {dir}: {why}; choose another `state_dir`"), why)
+        unusable("create", &self.0, error)
     }
 
     /// Returns what the operator can do if another process has locked this directory. The text includes the path.
@@ -199,10 +208,13 @@ impl Local {
     /// Config, with the name of the file.
     pub fn open(&self, name: &str) -> Result<std::fs::File> {
         let path = self.file(name);
-        no_follow().write(true).create(true).truncate(false).mode(0o600).open(&path).map_err(|error| {
-            let why = error.kind();
-            refused(format!("cannot open {}: {why}; choose another `state_dir`", path.display()), why)
-        })
+        no_follow()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)
+            .map_err(|error| unusable("open", &path, error))
     }
 }
 
@@ -213,9 +225,13 @@ fn no_follow() -> OpenOptions {
     options
 }
 
-/// Returns the error for a file or directory that cannot be created. It is transient if the disk is full.
-fn refused(what: String, why: std::io::ErrorKind) -> Error {
-    Error::new(if is_full(why) { Fault::Transient } else { Fault::Config }, what)
+/// Returns the error for an `attempt` to use `path`, which is below `state_dir`.
+pub(super) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Error {
+    let (what, kind) = (format!("cannot {attempt} {}", path.display()), error.kind());
+    match Error::config(&what).because(error) {
+        passing if passing.fault().is_transient() => passing,
+        _ => Error::config(format!("{what}: {kind}; choose another `state_dir`")),
+    }
 }
 
 #[cfg(test)]

@@ -11,9 +11,11 @@ use std::io::{Read as _, Seek as _, Write as _};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Claim, LaneRecord, Owner, StreamId, StreamRecord};
+use rustix::fs::Access;
+use rustix::io::Errno;
 use uuid::Uuid;
 
-use crate::ops::local::Local;
+use crate::ops::local::{Local, unusable};
 
 /// The right to act as the owner of a stream. It ends when this value is dropped.
 #[derive(Debug)]
@@ -39,9 +41,7 @@ pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
     local.make()?;
     let mut lock = local.open("owner")?;
     let path = local.file("owner");
-    let failed = |error: std::io::Error| {
-        Error::config(format!("cannot lock {}: {}; choose another `state_dir`", path.display(), error.kind()))
-    };
+    let failed = |error| unusable("lock", &path, error);
     match lock.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Ok(None),
@@ -57,12 +57,31 @@ pub fn acquire(local: &Local) -> Result<Option<Ownership>> {
             lock.rewind().and_then(|()| writeln!(lock, "{id}")).and_then(|()| lock.sync_all()).map_err(failed)?;
             id
         }
-        text => text.parse().map_err(|_| {
-            let file = path.display();
-            Error::config(format!("cannot read {file}: it does not hold an owner's id; delete it and start again"))
-        })?,
+        text => parse(local, text)?,
     };
     Ok(Some(Ownership { owner: named(id), _lock: lock }))
+}
+
+/// Fails if [`acquire`] would. Creates and locks nothing.
+///
+/// # Errors
+/// Those of [`acquire`].
+pub fn may_acquire(local: &Local) -> Result<()> {
+    local.may_make()?;
+    let path = local.file("owner");
+    match rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK) {
+        Ok(()) | Err(Errno::NOENT) => {}
+        Err(error) => return Err(unusable("open", &path, error.into())),
+    }
+    match local.read("owner").unwrap_or_default().trim() {
+        "" => Ok(()),
+        text => parse(local, text).map(drop),
+    }
+}
+
+fn parse(local: &Local, text: &str) -> Result<Uuid> {
+    let what = "it does not hold an owner's id; delete it and start again";
+    text.parse().map_err(|_| Error::config(format!("cannot read {}: {what}", local.file("owner").display())))
 }
 
 /// Makes this process the owner of the directory `local`. `attempt` names the operation, for the error.

@@ -16,6 +16,7 @@ use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots};
 use driftless_journal::{Disk, Eviction, Folder, Key, Keys, OnDamage, Options, Retention, check, past};
 
 use crate::config::{Config, Enabled, Lanes, Pipeline};
+use crate::ops::local::Local;
 use crate::ops::route::Followed;
 use crate::ops::wall_clock;
 
@@ -43,6 +44,13 @@ pub fn leader<'c>(config: &Config, pipeline: &'c Pipeline) -> &'c str {
     }
     let has = |path: &str| pipeline.shares.iter().find(|name| config.state_dir.join(name).join(path).is_dir());
     has(FOLDER).or_else(|| has("")).or(pipeline.shares.first()).unwrap_or(&pipeline.name)
+}
+
+/// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
+pub fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
+    let shares = if is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
+    let names = shares.iter().map(String::as_str).chain([&pipeline.name, leader(config, pipeline)]);
+    std::collections::BTreeSet::from_iter(names).into_iter().map(|name| Local::new(&config.state_dir, name)).collect()
 }
 
 /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.

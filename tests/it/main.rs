@@ -36,6 +36,7 @@ mod replay;
 mod restore;
 mod secrets;
 mod seeded;
+mod shortage;
 mod silence;
 mod snapshots;
 mod states;

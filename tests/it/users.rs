@@ -109,3 +109,31 @@ fn a_linked_subfolder_of_a_destination_is_not_written() {
         );
     }
 }
+
+#[test]
+fn the_dry_run_fails_when_the_promotion_would() {
+    let (site, _sink) = site("dry");
+    if rustix::process::geteuid().is_root() {
+        assert!(
+            Command::new("chown").args(["-R", &SERVICE.to_string()]).arg(site.folder()).status().unwrap().success()
+        );
+    }
+    site.done("clone", &[]);
+    fs::remove_dir_all(site.folder().join("src")).unwrap();
+    let (state, owner) = (site.folder().join("state"), site.folder().join("state/copy/owner"));
+    let both_exit_with = |code, why: &str| {
+        for option in ["--dry-run", "--source-lost"] {
+            let done = site.run("promote", &[option]);
+            assert!(done.code == Some(code) && done.stderr.contains(why), "{option}: {}{}", done.stdout, done.stderr);
+        }
+    };
+    fs::write(&owner, "damaged").unwrap();
+    both_exit_with(2, "does not hold an owner's id");
+    fs::set_permissions(&owner, Permissions::from_mode(0o400)).unwrap();
+    both_exit_with(2, "permission denied");
+    fs::remove_dir_all(state.join("copy")).unwrap();
+    fs::set_permissions(&state, Permissions::from_mode(0o500)).unwrap();
+    both_exit_with(2, "permission denied");
+    fs::set_permissions(&state, Permissions::from_mode(0o700)).unwrap();
+    both_exit_with(0, "");
+}

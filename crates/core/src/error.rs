@@ -28,6 +28,15 @@ pub fn is_full(kind: std::io::ErrorKind) -> bool {
     matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns whether an I/O error means that the machine is short of disk space, memory or open files, or that a device
+/// has failed. No change of the configuration helps then, and a restart may.
+fn is_passing(error: &std::io::Error) -> bool {
+    use rustix::io::Errno;
+    const PASSING: [Errno; 7] =
+        [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::NOLCK, Errno::IO, Errno::STALE];
+    is_full(error.kind()) || Errno::from_io_error(error).is_some_and(|errno| PASSING.contains(&errno))
+}
+
 /// How to react to an error. The comment of each value says what happened, and usually how to react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -137,9 +146,19 @@ impl Error {
     }
 
     /// Adds the error of another library that caused this one. Users see its text, so it must not contain a secret.
+    ///
+    /// If the cause is a shortage of the machine, such as a full disk or too many open files, an error that blames the
+    /// operator becomes [`Fault::Transient`]: a service manager does not restart a process that exits with 2.
     #[must_use]
     pub fn because(mut self, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
-        self.0.cause = Some(cause.into());
+        let cause = cause.into();
+        let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| error.source());
+        if matches!(self.0.fault, Fault::Config | Fault::Refused)
+            && chain.any(|error| error.downcast_ref().is_some_and(is_passing))
+        {
+            self.0.fault = Fault::Transient;
+        }
+        self.0.cause = Some(cause);
         self
     }
 

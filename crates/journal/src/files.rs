@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result, is_full};
+use driftless_core::error::{Error, Fault, Result};
 use rustix::fs::{Advice, OFlags, fadvise, statvfs};
 
 /// LIMIT: a large write goes to the kernel in pieces of this many bytes. The disk can start on a piece while the next
@@ -131,9 +131,9 @@ pub(crate) fn free(path: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Converts the I/O error of `attempt`. A full disk is a transient error; any other failure is a Config error.
+/// Converts the I/O error of `attempt`. A removed file or folder is transient: the next start creates it again.
 pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
-    let fault = if is_full(error.kind()) { Fault::Transient } else { Fault::Config };
+    let fault = if error.kind() == io::ErrorKind::NotFound { Fault::Transient } else { Fault::Config };
     Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 

@@ -28,7 +28,7 @@ pub fn locate(options: &Options, role: Role) -> Result<Option<Reader>> {
                 Ok(Some(Reader::new(&file, options.busy_timeout, role == Role::Sink)))
             }
             Ok(_) => Err(refused("the file is not a SQLite database, or it is encrypted")),
-            Err(error) => Err(refused("driftless may not read it").because(error)),
+            Err(error) => Err(refused("driftless cannot read it").because(error)),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
             Role::Sink => Ok(None),

@@ -32,9 +32,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub async fn stop_others(config: &Config) -> Result<()> {
     let (mut all, limits) = (Vec::new(), &config.timing.limits);
     for pipeline in &config.pipelines {
-        let shares = if shared::is_journaled(pipeline) { &pipeline.shares[..] } else { &[] };
-        for name in shares.iter().chain([&pipeline.name]) {
-            let local = Local::new(&config.state_dir, name);
+        for local in shared::folders(config, pipeline) {
             drop(waiting("the running process to finish its writes", own(&local, limits)).await?);
             all.push(local);
         }

@@ -135,6 +135,7 @@ pub async fn preview(config: &Config, pipeline: &Pipeline) -> Result<Receipt> {
     if let Some(mark) = mark::read(&route).await? {
         return Ok(receipt.promoted_earlier(&mark));
     }
+    shared::folders(config, pipeline).iter().try_for_each(owner::may_acquire)?;
     let (view, head, contents, seen) =
         tokio::join!(status::of_pipeline(config, pipeline), status::head(&route), contents(&route), Seen::read(&route));
     let (view, contents, seen, record) = (view?, contents?, seen?, status::inspect(&route).await?);
